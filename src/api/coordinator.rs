@@ -124,6 +124,10 @@ impl Coordinator {
     }
 
     async fn exchange<C: CoordinatorCall>(&mut self, request: C) -> Result<C::Response, CoordinatorFailure> {
+        if i16::try_from(self.name.len()).is_err() {
+            let why = format!("the name of a group or a transactional id has at most {} bytes", i16::MAX);
+            return Err(CoordinatorFailure::Lasting(Error::new(ErrorKind::Invalid, why)));
+        }
         if !self.backoff.is_zero() {
             self.env.sleep(self.backoff).await;
         }

@@ -308,12 +308,10 @@ impl HandleEnv {
         }
     }
 
-    /// Waits until the local metadata contains the topic and each of its partitions has a leader.
+    /// Waits until the local metadata contains the topic and each of its partitions has a leader. Fails if it is deleted.
     pub async fn topic_is_ready(&self, name: &str) -> Result<()> {
         let mut images = self.images.clone();
-        let is_ready = |image: &Arc<Image>| {
-            image.topic(name).is_some_and(|topic| topic.partitions.iter().all(|p| p.leader.is_some()))
-        };
+        let is_ready = |topic: &Arc<Topic>| topic.partitions.iter().all(|state| state.leader.is_some());
         if let Err(error) = self.load_topic(name).await
             && error.kind() == ErrorKind::Denied
         {
@@ -321,9 +319,12 @@ impl HandleEnv {
             return Ok(());
         }
         self.mark_metadata_stale();
-        match images.wait_for(is_ready).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err(Error::stopped()),
-        }
+        let appears = async { images.wait_for(|image| image.topic(name).is_some()).await.is_ok() };
+        self.timeout(CHANGE_TIMEOUT, appears).await;
+        let image = images
+            .wait_for(|image| image.topic(name).is_none_or(is_ready))
+            .await
+            .map_err(|_| Error::stopped())?;
+        image.topic(name).map(drop).ok_or_else(|| Error::no_topic(name))
     }
 }

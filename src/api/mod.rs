@@ -93,7 +93,7 @@ use resident::AnyResidentQueues;
 use rights::HandleRights;
 use service::{Service, ServiceHandle};
 
-use crate::config::{Config, CoreClaims, LoadedConfig, Mode, Setting, Sources, check, load};
+use crate::config::{Config, CoreClaims, LoadedConfig, Mode, Setting, Sources, check, check_values, load};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{block_on, block_on_for};
 use crate::metadata::request::{Reply, Request};
@@ -125,7 +125,8 @@ impl EngineBuilder {
     /// When there is no such key, or the value is not valid for it.
     pub fn set(mut self, key: &str, value: &str) -> Result<Self, Failure> {
         self.settings.push(setting(key, value.to_owned()));
-        self.load()?;
+        let sources = Sources { flags: self.settings.clone(), ..Sources::default() };
+        check_values(&sources).map_err(|problems| Failure::new(ExitStatus::Refused, problems.to_string()))?;
         Ok(self)
     }
 

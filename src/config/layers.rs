@@ -152,6 +152,14 @@ pub fn load(sources: &Sources) -> Result<LoadedConfig, Problems> {
     load_on(super::host::host_name(), sources)
 }
 
+/// Checks each key and value, but not whether they contradict each other.
+#[cfg(feature = "node")]
+pub(crate) fn check_values(sources: &Sources) -> Result<(), Problems> {
+    let mut reader = LayerReader::of(super::host::host_name(), sources);
+    reader.is_incomplete = true;
+    reader.finish().map(drop)
+}
+
 /// Like [`load`], with `host` as the host name.
 pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<LoadedConfig, Problems> {
     let mut reader = LayerReader::of(host, sources);
@@ -306,6 +314,8 @@ struct KeyAssignment {
 
 #[derive(Default)]
 struct LayerReader {
+    /// Whether more keys will be set, which may resolve contradictions.
+    is_incomplete: bool,
     /// The name of the host that the configuration is for.
     host: Option<String>,
     assignments: Vec<KeyAssignment>,
@@ -521,7 +531,7 @@ impl LayerReader {
         }
         // A key whose value was refused still has its value from a lower layer, which is not what
         // the user wants. So contradictions are only looked for when every value was accepted.
-        if self.problems.is_empty() {
+        if self.problems.is_empty() && !self.is_incomplete {
             for (keys, message) in config.conflicts() {
                 // A contradiction is reported at the latest layer that sets
                 // one of its keys, because its author can still change that.

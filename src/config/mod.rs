@@ -67,6 +67,8 @@ pub use forming::can_be_told;
 use forming::{Contradictions, port_conflict};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use host::{CoreClaims, memory_limit};
+#[cfg(feature = "node")]
+pub(crate) use layers::check_values;
 #[cfg(feature = "cli")]
 pub(crate) use layers::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
 #[cfg_attr(not(internals), doc(hidden))]

@@ -395,7 +395,7 @@ impl<C> GroupQueue<C> {
 
     fn detect_stall(&mut self, cx: QueueContext) {
         let next = self.window.state.next;
-        let unread = (next < self.reader.log.end).then_some(OwedRecords::Unread(next));
+        let unread = (next < self.reader.log.end + self.reader.unstable).then_some(OwedRecords::Unread(next));
         let owed = if self.window.has_due(cx) { Some(OwedRecords::Due) } else { unread };
         self.stall.update(cx.now, self.workers.are_waiting(), owed);
     }
@@ -427,6 +427,15 @@ impl<C> GroupQueue<C> {
                 "its workers hold {held} records, and may have no more; see share.partition.max.record.locks"
             );
             return (StallCause::Locks, why);
+        } else if !window.has_due(cx)
+            && window.state.next >= self.reader.log.end
+            && self.spec.settings.is_committed_only
+        {
+            let why = format!(
+                "an open transaction holds back the records from offset {} on, until it ends or times out",
+                self.reader.log.end
+            );
+            return (StallCause::Topic, why);
         } else if self.schedule.waits_for_ledger() {
             (StallCause::Ledger, "its ledger does not answer a read")
         } else if self.reader.is_retrying || self.reader.read_bytes(cx.limits) > 0 {
@@ -453,7 +462,8 @@ impl<C> GroupQueue<C> {
             state.slots().iter().filter(|(_, slot)| slot.attempts > 0 && slot.dead_letter_cause.is_none());
         let deferred: u64 = state.deferred().values().map(|range| range.count).sum();
         let unslotted = deferred + state.parked(false) + state.parked(true);
-        let lag = state.slots().len() as u64 + unslotted + self.reader.log.end.saturating_sub(state.next);
+        let unread = (self.reader.log.end + self.reader.unstable).saturating_sub(state.next);
+        let lag = state.slots().len() as u64 + unslotted + unread;
         let ((delayed, dying), mut expired) =
             (window.delayed_and_dead_letter_counts(), self.shown_expiry(cx));
         expired.add(window.unreported);

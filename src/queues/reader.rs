@@ -18,7 +18,7 @@ use crate::slot::RecordSlot;
 use crate::state::DeferredRange;
 use crate::window::DeliveryWindow;
 use crate::wire::ExpiredRecords;
-use crate::{BACKOFF, Paging, QueueContext, QueueLimits, QueueSpec, hash};
+use crate::{BACKOFF, OPERATION_TIMEOUT, Paging, QueueContext, QueueLimits, QueueSpec, hash};
 
 pub(crate) fn read(offset: u64, bytes_max: usize, watches: bool) -> Op {
     Op::Read {
@@ -59,6 +59,8 @@ enum TailReadState {
 pub(crate) enum QueueLookup {
     Records(u64),
     Deferred(u64),
+    /// Only the ends of the log. A watch of committed records does not hear of those behind an open transaction.
+    Ends(u64),
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +85,9 @@ pub(crate) struct QueueReader {
     pub gone: std::collections::BTreeSet<u64>,
     /// The readable offsets, as of the last read.
     pub log: std::ops::Range<u64>,
+    /// How many offsets follow those, from an open transaction on, and when to look at that again.
+    pub unstable: u64,
+    unstable_until: Instant,
     pub backoff_until: Instant,
     pub problem: Option<String>,
 }
@@ -276,7 +281,10 @@ impl QueueReader {
             let is_due = *due_ms <= cx.wall_ms || spec.paging == Paging::Enabled || !spec.settings.is_timed;
             is_due && has_workers && AdmissionLimits::new(cx, window, spec).has_room(window)
         });
-        missing.map(QueueLookup::Records).or(deferred.map(|(_, first)| QueueLookup::Deferred(first)))
+        let is_blind = spec.settings.is_committed_only && self.tail == TailReadState::Watching;
+        let ends = (is_blind && has_workers && cx.now >= self.unstable_until)
+            .then_some(QueueLookup::Ends(self.log.end));
+        missing.map(QueueLookup::Records).or(deferred.map(|(_, first)| QueueLookup::Deferred(first))).or(ends)
     }
 
     pub fn begin_lookup(
@@ -290,6 +298,7 @@ impl QueueReader {
             QueueLookup::Records(at) => {
                 (at, window.state.slots().range(at..at.saturating_add(16)).nth(1).is_none())
             }
+            QueueLookup::Ends(at) => (at, true),
             QueueLookup::Deferred(at) => (at, window.state.deferred()[&at].count == 1),
         };
         isolated(read(offset, if is_single { 1 } else { cx.limits.read_bytes }, false), settings)
@@ -331,8 +340,9 @@ impl QueueReader {
         answer: Answer,
     ) {
         let (Some(lookup), Answer::Read(read)) = (self.lookup.take(), answer) else { return };
-        let (QueueLookup::Records(from) | QueueLookup::Deferred(from)) = lookup;
-        let Some(read) = self.note(cx, window, from, read) else { return };
+        let (QueueLookup::Records(from) | QueueLookup::Deferred(from) | QueueLookup::Ends(from)) = lookup;
+        let read = self.note(cx, window, from, read).filter(|_| !matches!(lookup, QueueLookup::Ends(_)));
+        let Some(read) = read else { return };
         self.is_retrying = read.records.is_empty();
         if read.records.is_empty() {
             // A new leader may not know yet how much is committed, or the group has just chosen `read_committed`.
@@ -417,11 +427,12 @@ impl QueueReader {
         match &read {
             Ok(read) => {
                 self.log = read.log_start.0..read.first_unstable.unwrap_or(read.high_watermark).0;
-                self.problem = None;
+                self.unstable = read.high_watermark.0 - self.log.end;
+                (self.unstable_until, self.problem) = (cx.now + OPERATION_TIMEOUT, None);
             }
             Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) }) => {
                 let was_behind = from < ends.log_start.0;
-                self.log = ends.log_start.0..ends.high_watermark.0;
+                (self.log, self.unstable) = (ends.log_start.0..ends.high_watermark.0, 0);
                 let is_beyond = !was_behind && window.state.next.max(self.read_end) > self.log.end;
                 if is_beyond && window.has_newer_leader {
                     let words = "it is ahead of this leader's log; after a restore, use `highwater group reset-offsets`";

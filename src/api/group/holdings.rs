@@ -42,6 +42,10 @@ struct Holding {
     /// Where the partition is read again: at the last commit, or where the reading began or was moved to.
     resume: Origin,
     has_delivered: bool,
+    /// The last commit since the position was moved. Records that are committed out of order do not undo it.
+    committed: u64,
+    /// Where an election has cut the log, until the partition is read again.
+    lost_from: Option<u64>,
     /// The number of transactions under way that commit an offset here.
     claims: usize,
     gap: Option<Gap>,
@@ -123,6 +127,8 @@ impl Holdings {
             news: Some(committed),
             resume: Start::Earliest.into(),
             has_delivered: false,
+            committed: 0,
+            lost_from: None,
             claims: 0,
             gap: None,
         };
@@ -198,12 +204,18 @@ impl Holdings {
         for (partition, holding) in self.held.iter_mut().filter(|(_, holding)| holding.tenure == Tenure::Kept)
         {
             let is_halted = self.halted.contains(partition);
-            if holding.gap.is_none() && !is_halted {
+            if holding.gap.is_none() && holding.lost_from.is_none() && !is_halted {
                 continue;
             }
             if holding.claims == 0 && holding.gap.as_ref().is_none_or(|gap| gap.doubtful.is_none()) {
                 self.last_reading += 1;
                 (holding.reading, holding.gap) = (self.last_reading, None);
+                if let Some(lost_from) = holding.lost_from.take() {
+                    let last_commit =
+                        if let Origin::Start(Start::Offset(at)) = holding.resume { at } else { lost_from };
+                    (holding.resume, holding.committed) =
+                        (Start::Offset(last_commit.min(lost_from)).into(), 0);
+                }
                 self.halted.retain(|other| other != partition);
                 return Some(Change::Position(*partition, Some(holding.resume)));
             }
@@ -229,8 +241,8 @@ impl Holdings {
         let is_read =
             |of: &&mut Holding| of.news.is_none() && matches!(of.tenure, Tenure::Kept | Tenure::Wanted);
         let Some(holding) = self.held.get_mut(&partition).filter(is_read) else { return false };
-        (holding.resume, holding.has_delivered) = (to.into(), false);
-        if holding.gap.take().is_some() {
+        (holding.resume, holding.has_delivered, holding.committed) = (to.into(), false, 0);
+        if holding.gap.take().is_some() | holding.lost_from.take().is_some() {
             self.last_reading += 1;
             holding.reading = self.last_reading;
         }
@@ -243,16 +255,30 @@ impl Holdings {
         let holding = self.held.get(&partition).ok_or(Unfit::NotHeld)?;
         match &holding.gap {
             _ if holding.reading != consumed.reading => Err(Unfit::Outdated),
+            _ if holding.lost_from.is_some_and(|lost_from| lost_from < consumed.offsets.end) => {
+                Err(Unfit::Outdated)
+            }
             Some(Gap { doubtful: Some(_), .. }) => Err(Unfit::Outdated),
             Some(gap) if consumed.offsets.start > gap.offsets.start => Err(Unfit::Skips(gap.offsets.start)),
             _ => Ok(()),
         }
     }
 
+    /// Has a partition read again from its last commit, or from `lost_from` if that is earlier.
+    pub fn on_truncated(&mut self, partition: u32, lost_from: u64) {
+        self.held.get_mut(&partition).into_iter().for_each(|holding| holding.lost_from = Some(lost_from));
+        self.has_changed = true;
+    }
+
+    /// Returns the offset to commit for records.
+    pub fn offset_after(&self, partition: u32, consumed: &Consumed) -> u64 {
+        self.held.get(&partition).map_or(0, |holding| holding.committed).max(consumed.offsets.end)
+    }
+
     /// Notes that the program is done with all records before `next`.
     pub fn on_commit(&mut self, partition: u32, next: u64) {
         let Some(holding) = self.held.get_mut(&partition) else { return };
-        (holding.resume, holding.has_delivered) = (Start::Offset(next).into(), true);
+        (holding.resume, holding.has_delivered, holding.committed) = (Start::Offset(next).into(), true, next);
         if let Some(gap) = &mut holding.gap {
             gap.offsets.start = gap.offsets.start.max(next);
         }
@@ -275,7 +301,7 @@ impl Holdings {
         if holding.reading != consumed.reading {
             return;
         }
-        let Range { start, end } = consumed.offsets;
+        let (start, end) = (consumed.offsets.start, consumed.offsets.end.max(holding.committed));
         if ending == Ending::Committed {
             return self.on_commit(partition, end);
         }
@@ -328,6 +354,27 @@ mod tests {
         let consumed = Consumed { reading: holdings.deliver(0, offsets.start).unwrap(), offsets };
         assert!(holdings.claim(0, &consumed));
         consumed
+    }
+
+    #[test]
+    fn records_that_are_committed_out_of_order_do_not_move_the_offset_back() {
+        let mut holdings = holding_one();
+        let [first, second] = [20..30, 30..40].map(|offsets| begin(&mut holdings, offsets));
+        holdings.settle(0, &second, Ending::Committed);
+        assert_eq!(holdings.offset_after(0, &first), 40);
+        holdings.seek(0, Start::Earliest);
+        assert_eq!(holdings.offset_after(0, &first), 30);
+    }
+
+    #[test]
+    fn records_that_an_election_has_lost_are_not_committed() {
+        let mut holdings = holding_one();
+        let [first, second] = [20..30, 30..40].map(|offsets| begin(&mut holdings, offsets));
+        holdings.settle(0, &first, Ending::Committed);
+        holdings.on_truncated(0, 25);
+        assert_eq!(holdings.check(0, &second), Err(Unfit::Outdated));
+        holdings.settle(0, &second, Ending::Failed);
+        assert_eq!(change(&mut holdings), position(Some(25)));
     }
 
     #[test]

@@ -255,13 +255,18 @@ impl GroupMemberTask {
         let pause = Duration::from_millis(answer.heartbeat_interval_ms.max(10).unsigned_abs().into());
         self.due = self.env.now() + pause;
         self.timeout = (2 * pause).clamp(TIMEOUT_MIN, REQUEST_TIMEOUT);
-        let target = answer.assignment.map(|assignment| {
-            let (own, others): (Vec<_>, Vec<_>) =
-                assignment.topic_partitions.into_iter().partition(|of| of.topic_id == self.member.topic_id);
-            if !others.is_empty() {
-                self.env.mark_metadata_stale();
-            }
-            own.into_iter().flat_map(|of| of.partitions).map(i32::cast_unsigned).collect()
+        let assigned = answer.assignment.map(|assignment| assignment.topic_partitions);
+        let is_own = |of: &TopicPartitions| of.topic_id == self.member.topic_id;
+        // The topic may have been made again, and the new epoch would then let commits into the new one.
+        if assigned.as_ref().is_some_and(|all| all.is_empty() || !all.iter().all(is_own))
+            && self.membership.owned().next().is_some()
+        {
+            let _ = self.env.load_topic(&self.member.topic).await;
+        } else if assigned.iter().flatten().any(|of| !is_own(of)) {
+            self.env.mark_metadata_stale();
+        }
+        let target = assigned.map(|all| {
+            all.into_iter().filter(is_own).flat_map(|of| of.partitions).map(i32::cast_unsigned).collect()
         });
         self.membership.on_answer(answer.member_epoch, target);
         let mut state = self.member.lock();

@@ -181,7 +181,15 @@ impl Group {
                     None => continue,
                 }
             }
-            let mut records = ready!(self.consumer.poll(cx))?;
+            let read = ready!(self.consumer.poll(cx));
+            if let Some((partition, lost_from)) = self
+                .consumer
+                .rewound()
+                .filter(|_| read.as_ref().is_err_and(|error| error.kind() == ErrorKind::Truncated))
+            {
+                self.member.lock().holdings.on_truncated(partition, lost_from);
+            }
+            let mut records = read?;
             // The partition may have been lost just now.
             if let Some(reading) = self.member.lock().holdings.deliver(records.partition(), records.from.0) {
                 let (group, topic) = (Arc::clone(&self.member.group), self.member.topic_id);

@@ -96,8 +96,8 @@ impl Member {
                 "this member no longer has it, and another goes on after the last commit".into()
             }
             Unfit::Outdated => {
-                "it is read again from the last commit, after a rebalance or a failed transaction, so \
-                                go on with `Group::next`"
+                "it is read again from the last commit, after a rebalance, a failed transaction or lost records, so \
+                 go on with `Group::next`"
                     .into()
             }
             Unfit::Skips(offset) => format!(
@@ -124,6 +124,7 @@ impl Member {
             None => Ok(()),
         };
         checked.map_err(|unfit| self.refusal(ErrorKind::NotAvailable, partition, unfit))?;
+        let next = consumed.map_or(next, |consumed| state.holdings.offset_after(partition, consumed));
         state.holdings.on_commit(partition, next);
         let commits = state.commits.get_or_insert_with(|| MergedCommits {
             offsets: BTreeMap::new(),
@@ -159,7 +160,7 @@ impl Member {
 /// the partitions up nor reads them again.
 pub(in crate::api) struct TransactionInput {
     pub member: Arc<Member>,
-    pub partitions: BTreeMap<u32, Consumed>,
+    partitions: BTreeMap<u32, Consumed>,
     /// A partition of which there are records of two readings.
     mixed: Option<u32>,
     claimed: Vec<u32>,
@@ -176,7 +177,8 @@ impl TransactionInput {
     pub fn add(&mut self, partition: u32, consumed: Consumed) {
         let known = self.partitions.entry(partition).or_insert_with(|| consumed.clone());
         if known.reading == consumed.reading {
-            known.offsets = known.offsets.start.min(consumed.offsets.start)..consumed.offsets.end;
+            known.offsets =
+                known.offsets.start.min(consumed.offsets.start)..known.offsets.end.max(consumed.offsets.end);
             return;
         }
         self.mixed = Some(partition);
@@ -205,6 +207,15 @@ impl TransactionInput {
         }
         let refusal = unfit.map(|(partition, why)| self.member.refusal(ErrorKind::Invalid, partition, why));
         refusal.map_or(Ok(()), |refusal| Err(state.end.clone().unwrap_or(refusal)))
+    }
+
+    /// Returns the offset to commit in each partition.
+    pub fn offsets(&self) -> Vec<(u32, u64)> {
+        let state = self.member.lock();
+        self.partitions
+            .iter()
+            .map(|(partition, of)| (*partition, state.holdings.offset_after(*partition, of)))
+            .collect()
     }
 
     /// Returns the member id and epoch under which the offsets may be committed now.

@@ -229,6 +229,10 @@ impl KafkaCalls {
                         log_append_ms: None,
                     })
                 });
+                // Kafka has one code for both, and the batches of this process are well formed.
+                let appended = appended.map_err(|error| {
+                    if error == PartitionError::InvalidBatch { PartitionError::KeyMissing } else { error }
+                });
                 this.explain(index, appended, |appended| reply(Answer::Appended(appended)));
             }
         });

@@ -152,11 +152,12 @@ impl Producer {
     pub fn flush(&self) -> Pending<()> {
         let (sender, place) = (Arc::clone(&self.0.0), self.0.0.flush());
         Pending::new(async move {
+            // Another clone's flush may take the error of these first.
+            let mut seen = None;
             for delivery in place.turn().await? {
-                // Its error is the send queue's, too, which may have had another one before.
-                let _ = delivery.await;
+                seen = seen.or(delivery.await.err());
             }
-            sender.take_error().map_or(Ok(()), Err)
+            sender.take_error().or(seen).map_or(Ok(()), Err)
         })
     }
 }

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use highwater_services::keys::of_key;
 use highwater_shards::batch::Compression;
-use highwater_shards::ids::{PartitionIndex, Revision};
+use highwater_shards::ids::PartitionIndex;
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError, Token};
 use highwater_shards::time::Instant;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::delivery::Delivery;
 use super::send_queue::{PartitionSendQueue, SendOptions, too_large};
@@ -32,6 +32,8 @@ use crate::metadata::image::{Image, Topic};
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Backoff after a failure to get a producer id.
 const IDENTITY_RETRY: Duration = Duration::from_millis(20);
+/// A record without a key goes to one of so many next partitions.
+const CANDIDATES_MAX: usize = 32;
 /// A `Remote` may not have heard of a raised limit yet, so it lets the leader judge records up to this size.
 const JUDGED_BYTES_MAX: usize = 8 << 20;
 
@@ -51,8 +53,8 @@ pub(super) struct Sender {
 struct State {
     /// Each partition's queue, and its timer.
     queues: Vec<(PartitionSendQueue, Option<Timer>)>,
-    /// The revision of the metadata from which `limit` and the number of queues were taken.
-    revision: Revision,
+    /// Has seen the metadata from which `limit` and the number of queues were taken.
+    images: Option<watch::Receiver<Arc<Image>>>,
     /// The topic's `max.message.bytes`.
     limit: usize,
     /// Size of all records that are not acknowledged yet.
@@ -131,6 +133,7 @@ impl Sender {
         });
         sender.with(|state| {
             sender.apply_topic(state, topic, &sender.env.image());
+            state.images.insert(sender.env.images.clone()).mark_changed();
             if options.is_idempotent {
                 sender.request_identity(state);
             }
@@ -145,6 +148,12 @@ impl Sender {
 
     /// Enqueues a record, or gives it a place in the line.
     pub fn push(self: &Arc<Self>, record: &Record<'_>) -> Result<Delivery, Place<Delivery>> {
+        // A `Remote` may not have heard of a new partition yet. If the lookup fails, so does the record.
+        if self.env.remote.is_some()
+            && record.partition.is_some_and(|index| index as usize >= self.env.partitions(&self.topic))
+        {
+            let _ = self.env.load_topic_blocking(&self.topic);
+        }
         self.with(|state| {
             self.push_if_room(state, record).ok_or_else(|| {
                 let (now, throttled) = (self.env.now(), state.throttled);
@@ -256,20 +265,17 @@ impl Sender {
     }
 
     fn take(&self, state: &mut State, record: &Record<'_>, called: Instant) -> Delivery {
-        let is_beyond = record.partition.is_some_and(|partition| partition as usize >= state.queues.len());
-        if is_beyond || self.is_too_large(state, record) {
-            self.refresh(state);
-            self.env.mark_metadata_stale();
-        }
+        self.refresh(state);
         let count = state.queues.len();
         let index = match (record.partition, record.key) {
             (Some(partition), _) => partition as usize,
             (None, Some(key)) => of_key(key, u32::try_from(count).unwrap_or(u32::MAX)) as usize,
-            (None, None) => state.turn,
+            (None, None) => self.next_turn(state, called),
         };
         if let Some(error) = state.ended.clone() {
             return refuse(state, error);
         } else if index >= count {
+            self.env.mark_metadata_stale();
             let why = format!("there is no partition {index}: the last one is {}", count - 1);
             return refuse(state, Error::new(ErrorKind::Unknown, why));
         } else if self.is_too_large(state, record) {
@@ -278,13 +284,22 @@ impl Sender {
         let (delivery, is_new) = state.queues[index].0.push(record, called, self.env.wall_ms());
         state.used_bytes += record.bytes();
         if is_new {
-            self.refresh(state);
             if record.partition.is_none() && record.key.is_none() {
                 state.turn = (index + 1) % state.queues.len();
             }
             self.work(state, index);
         }
         delivery
+    }
+
+    /// Returns the partition for a record without a key. It passes over those that do not get on (KIP-794).
+    fn next_turn(&self, state: &mut State, now: Instant) -> usize {
+        let count = state.queues.len();
+        let mut candidates = (0..count.min(CANDIDATES_MAX)).map(|step| (state.turn + step) % count);
+        state.turn = candidates
+            .find(|index| !state.queues[*index].0.is_stalled(now))
+            .unwrap_or((state.turn + 1) % count);
+        state.turn
     }
 
     /// Whether the leader is sure to refuse the record.
@@ -295,8 +310,8 @@ impl Sender {
 
     /// Picks up partitions that were added to the topic, and a change of its size limit.
     fn refresh(&self, state: &mut State) {
-        if self.env.images.borrow().revision != state.revision {
-            let image = self.env.image();
+        if let Some(images) = state.images.as_mut().filter(|images| images.has_changed().unwrap_or(false)) {
+            let image = Arc::clone(&images.borrow_and_update());
             image
                 .topic_by_id(self.routes.id)
                 .into_iter()
@@ -305,13 +320,16 @@ impl Sender {
     }
 
     fn apply_topic(&self, state: &mut State, topic: &Topic, image: &Image) {
-        (state.revision, state.limit) = (image.revision, self.env.batch_bytes_max(topic, image));
+        state.limit = self.env.batch_bytes_max(topic, image);
         for index in (0..).take(topic.partitions.len()).skip(state.queues.len()) {
             let mut queue = PartitionSendQueue::new(&self.topic, index, self.options);
             state.identity.into_iter().for_each(|identity| queue.on_identity(identity));
             state.queues.push((queue, None));
         }
-        state.queues.iter_mut().for_each(|(queue, _)| queue.set_limit(state.limit));
+        for ((queue, _), partition) in state.queues.iter_mut().zip(&topic.partitions) {
+            queue.set_limit(state.limit);
+            queue.is_offline = partition.leader.is_none();
+        }
     }
 
     /// Ends the linger of all batches.

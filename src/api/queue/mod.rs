@@ -179,14 +179,24 @@ impl Queue {
     }
 
     /// Waits for jobs, and returns between one and `count` of them. Each is locked for this worker until it is settled
-    /// or its lock expires. No job is lost if the result is dropped before it is ready.
+    /// or its lock expires. No job is lost if the result is dropped before it is ready. Takes that are
+    /// waited for have their turns one after the other, so drop one that you give up.
     ///
     /// If the topic is deleted, this fails once with [`ErrorKind::Unknown`]. After that it waits for a new topic of that
     /// name, and takes its jobs from the start.
     pub fn take(&self, count: usize) -> Pending<Vec<Job>> {
         let (env, worker) = (Arc::clone(&self.calls().env), Arc::clone(&self.worker));
         Pending::new(async move {
-            env.unless_stopped(async { worker.lock().await.take(count.max(1)).await }).await?
+            let take = async {
+                let mut worker = worker.lock().await;
+                let queue = worker.current.clone();
+                tokio::select! {
+                    biased;
+                    () = queue.closed() => Err(Error::new(ErrorKind::Invalid, "the queue was dropped, and takes no more jobs")),
+                    jobs = worker.take(count.max(1)) => jobs,
+                }
+            };
+            env.unless_stopped(take).await?
         })
     }
 

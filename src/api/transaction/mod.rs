@@ -20,6 +20,7 @@ use super::handle_env::HandleEnv;
 use super::record::{Record, Records};
 use super::rights::HandleRights;
 use crate::handle::{Error, ErrorKind, Pending, Result};
+use crate::metadata::image::Topic;
 use crate::metadata::security::acl::{Operation, Resource};
 
 const BYTES_MAX: usize = 32 << 20;
@@ -70,7 +71,14 @@ impl Transaction {
     pub fn publish(&mut self, topic: &str, record: Record<'_>) -> Result<()> {
         self.rights.check(&self.env, Operation::Write, Resource::Topic(topic))?;
         let known = self.topics.get(topic).map(|known| known.leaders.routes.id);
-        if known.is_none() {
+        // A process without a node may not have heard yet of new partitions, or of a higher limit.
+        let is_beyond = |topic: &Topic| {
+            record.partition.is_some_and(|index| index as usize >= topic.partitions.len())
+                || record.batch_bytes_min() > self.env.batch_bytes_max(topic, &self.env.image())
+        };
+        if known.is_none()
+            || (self.env.remote.is_some() && self.env.image().topic(topic).is_some_and(|of| is_beyond(of)))
+        {
             self.env.load_topic_blocking(topic)?;
         }
         let image = self.env.image();

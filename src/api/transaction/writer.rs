@@ -262,9 +262,9 @@ impl Attempt {
     }
 
     async fn commit_offsets(&self, coordinator: &mut Coordinator, input: &TransactionInput) -> Result<()> {
-        let partitions = input.partitions.iter().map(|(index, consumed)| TxnOffsetCommitRequestPartition {
+        let partitions = input.offsets().into_iter().map(|(index, next)| TxnOffsetCommitRequestPartition {
             partition_index: index.cast_signed(),
-            committed_offset: consumed.offsets.end.cast_signed(),
+            committed_offset: next.cast_signed(),
             ..Default::default()
         });
         let topic = TxnOffsetCommitRequestTopic {

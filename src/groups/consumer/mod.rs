@@ -608,7 +608,7 @@ impl LiveConsumerGroup {
         &self,
         image: &Image,
         caller: &Caller,
-        mut partitions: impl Iterator<Item = (&'a str, i32)>,
+        mut partitions: impl Iterator<Item = (&'a str, i32)> + Clone,
         knows_epochs: bool,
     ) -> Result<(), GroupError> {
         if caller.generation < 0 && self.is_empty() {
@@ -629,6 +629,19 @@ impl LiveConsumerGroup {
         };
         let mut has_it =
             |(topic, partition)| since(topic, partition).is_some_and(|at| at <= caller.generation);
+        // A commit names its topics, so a member that still has a deleted one would give its offsets to a successor.
+        let mut held = persistent.assigned.keys().chain(persistent.revoking.keys());
+        if held.any(|id| image.topic_by_id(*id).is_none()) {
+            let is_known = |topic: &str| {
+                let id = image.topic(topic).map(|topic| topic.id);
+                id.is_none_or(|id| {
+                    persistent.assigned.contains_key(&id) || persistent.revoking.contains_key(&id)
+                })
+            };
+            if !partitions.clone().all(|(topic, _)| is_known(topic)) {
+                return Err(GroupError::StaleEpoch);
+            }
+        }
         let is_valid = caller.generation == persistent.epoch
             || caller.generation < persistent.epoch && partitions.all(&mut has_it);
         if is_valid { Ok(()) } else { Err(GroupError::StaleEpoch) }

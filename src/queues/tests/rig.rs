@@ -21,9 +21,10 @@ pub const BUDGET_BYTES: usize = 5 << 20;
 const TRANSACTIONAL: u16 = 1 << 4;
 const CONTROL: u16 = 1 << 5;
 
-/// Batches by the offset behind each, the start of the log, how many reads it has had, and its aborted transactions.
+/// Batches by the offset behind each, the start of the log, how many reads it has had, its aborted transactions, and
+/// how many offsets lie behind the batches in an open transaction.
 #[derive(Default)]
-pub struct Log(pub BTreeMap<u64, Bytes>, pub u64, pub usize, Vec<Aborted>);
+pub struct Log(pub BTreeMap<u64, Bytes>, pub u64, pub usize, Vec<Aborted>, pub u64);
 
 /// What becomes of an operation.
 #[derive(Clone, Copy)]
@@ -100,7 +101,16 @@ impl Log {
                 Answer::Read(Ok(ReadOut { records, high_watermark, log_start, ..ReadOut::default() }))
             }
             Op::Committed(op) => match self.run(*op) {
-                Answer::Read(Ok(read)) => Answer::Read(Ok(ReadOut { aborted: self.3.clone(), ..read })),
+                Answer::Read(Ok(read)) => {
+                    let first_unstable = Some(read.high_watermark).filter(|_| self.4 > 0);
+                    let high_watermark = read.high_watermark.plus(self.4);
+                    Answer::Read(Ok(ReadOut {
+                        aborted: self.3.clone(),
+                        first_unstable,
+                        high_watermark,
+                        ..read
+                    }))
+                }
                 other => other,
             },
             Op::Locate { .. } => Answer::Located(Ok(Some(Located {

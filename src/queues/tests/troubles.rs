@@ -302,6 +302,17 @@ fn a_queue_that_owes_records_to_a_worker_says_why() {
 }
 
 #[test]
+fn a_queue_behind_an_open_transaction_says_so() {
+    let mut rig = rig(&[("share.isolation.level", "read_committed")], 0);
+    assert_eq!((work(&mut rig, 20 * SECOND).len(), rig.status().stall), (0, None));
+    rig.records.4 = 100;
+    work(&mut rig, 20 * SECOND);
+    let status = rig.status();
+    assert_eq!((status.lag, status.stall), (100, Some(StallCause::Topic)));
+    assert!(status.problem.unwrap().contains("open transaction"));
+}
+
+#[test]
 fn a_queue_at_a_limit_says_which() {
     let locks = [("share.partition.max.record.locks", "1"), ("share.record.lock.duration.ms", "60000")];
     let mut locked = rig(&locks, 2);

@@ -182,3 +182,66 @@ fn a_busy_partition_is_read_beside_idle_ones_on_another_node() {
     }
     println!("from `publish` to the consumer: {times:.2?}");
 }
+
+#[test]
+fn an_invalid_record_fails_alone_and_every_flush_hears_of_it() {
+    let node = Alone::start("handles");
+    node.engine
+        .create_topic(Topic::new("t").partitions(1).setting("cleanup.policy", "compact"))
+        .wait()
+        .unwrap();
+    let mut reasons = BTreeSet::new();
+    for builder in [node.engine.producer("t"), node.remote().producer("t")] {
+        let producer = builder.linger(Duration::from_secs(3600)).open().unwrap();
+        let record = |number| if number == 19 { Record::new("x") } else { Record::new("x").key("k") };
+        let calls = Vec::from_iter((0..20).map(|number| producer.publish(record(number))));
+        assert_eq!([producer.flush(), producer.flush()].map(|flush| flush.wait().is_err()), [true; 2]);
+        let mut outcomes = Vec::from_iter(calls.into_iter().map(|call| call.wait()));
+        reasons.insert(outcomes.pop().unwrap().unwrap_err().to_string());
+        assert!(outcomes.into_iter().map(|placed| placed.unwrap().offset).is_sorted());
+    }
+    assert_eq!(reasons.len(), 1, "{reasons:?}");
+}
+
+#[test]
+fn records_without_a_key_avoid_a_partition_without_a_leader() {
+    let mut cluster = Mixed::start("handles");
+    cluster.create_on("t", &[[1], [OWN]], &[]);
+    cluster.kill(1);
+    wait_for("the partition to be offline", || cluster.engine.leader("t", 0).is_none().then_some(()));
+    let producer = cluster.engine.producer("t").open().unwrap();
+    for _ in 0..10 {
+        assert_eq!(producer.publish(Record::new("x")).wait().unwrap().partition, 1);
+    }
+}
+
+#[test]
+fn a_member_commits_nothing_into_a_topic_that_is_made_again() {
+    let node = Alone::start("handles");
+    let make = |prefix, count| {
+        node.engine.create_topic(Topic::new("t").partitions(1)).wait().unwrap();
+        publish(&node.engine.producer("t").open().unwrap(), prefix, count)
+    };
+    let first_records = |group: &mut highwater::Group| loop {
+        if let highwater::GroupEvent::Records(records) = group.next().wait().unwrap() {
+            return records;
+        }
+    };
+    make("old", 5);
+    let mut member = node.remote().group("g", "t").join().unwrap();
+    let old = first_records(&mut member);
+    // This ends the member's fetch, which would have told it of the deletion.
+    publish(&node.engine.producer("t").open().unwrap(), "more", 1);
+    node.engine.delete_topic("t").wait().unwrap();
+    make("new", 8);
+    assert!(member.commit(&old).wait().is_err());
+    drop(member);
+    let new = first_records(&mut node.engine.group("g", "t").join().unwrap());
+    assert_eq!(new.iter().next().unwrap().offset(), 0);
+}
+
+#[test]
+fn a_builder_takes_the_keys_of_a_cluster_one_by_one() {
+    let builder = highwater::api::EngineBuilder::new().set("cluster.mode", "cluster").unwrap();
+    assert!(builder.set("cluster.seeds", "[127.0.0.1:1]").unwrap().set("cluster.mode", "crowd").is_err());
+}

@@ -28,6 +28,8 @@ const RETRY: Duration = Duration::from_millis(20);
 const KNOWN_FOR: Duration = Duration::from_secs(1);
 /// The size up to which a batch is filled, unless the topic's limit is lower.
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Records without a key avoid a partition that has acknowledged nothing for so long.
+const STALLED_AFTER: Duration = Duration::from_millis(100);
 const EPOCH_MAX: u16 = i16::MAX as u16;
 
 #[derive(Clone, Copy, Debug)]
@@ -113,6 +115,9 @@ pub(super) struct PartitionSendQueue {
     /// The time for which the leader has asked to pause. It counts against no timeout.
     pub throttled: Duration,
     throttled_until: Instant,
+    pub is_offline: bool,
+    /// When a batch was last acknowledged, or sent while none was under way.
+    moved_at: Instant,
     /// Until when the newest batch waits for more records.
     lingers_until: Option<Instant>,
     coalescing: CoalescingWindow,
@@ -142,6 +147,8 @@ impl PartitionSendQueue {
             last_error: None,
             throttled: Duration::ZERO,
             throttled_until: Instant::ZERO,
+            is_offline: false,
+            moved_at: Instant::ZERO,
             lingers_until: None,
             coalescing: CoalescingWindow::default(),
             usual_bytes: 0,
@@ -203,6 +210,10 @@ impl PartitionSendQueue {
         self.open.is_empty() && self.sealed.is_empty()
     }
 
+    pub fn is_stalled(&self, now: Instant) -> bool {
+        self.is_offline || (!self.sealed.is_empty() && self.moved_at + STALLED_AFTER <= now)
+    }
+
     /// If the next batch should wait for further records, returns who waits for it.
     pub fn coalesces(&self, now: Instant) -> Option<&WaiterInterest> {
         self.coalescing.holds_until(now).filter(|_| self.sealed.is_empty() && self.open.len() == 1)?;
@@ -246,6 +257,9 @@ impl PartitionSendQueue {
         self.sequence = self.sequence.wrapping_add(records) & i32::MAX as u32;
         self.usual_bytes = writer.bytes();
         self.coalescing.on_sent(now);
+        if self.sealed.is_empty() {
+            self.moved_at = now;
+        }
         let producer = self.identity.map(|(id, epoch)| BatchProducer { id, epoch, base_sequence });
         let bytes = writer.finish_with(self.options.codec, producer);
         self.sealed.push_back(SealedBatch {
@@ -268,7 +282,7 @@ impl PartitionSendQueue {
         let Some((sealed, epoch)) = found else { return };
         match answer {
             Ok(appended) => {
-                sealed.stage = Stage::Acknowledged;
+                (sealed.stage, self.moved_at) = (Stage::Acknowledged, now);
                 (self.known_by, self.gap, self.last_error) = (Some((epoch, now)), None, None);
                 let until = self.throttled_until.max(now + appended.throttle);
                 self.throttled += until - self.throttled_until.max(now);
@@ -327,7 +341,7 @@ impl PartitionSendQueue {
             | E::Overloaded => (self.retries_at, self.last_error) = (now + RETRY, Some(error)),
             E::OutOfOrderSequence if !is_bound && self.identity.is_some() => {
                 self.retries_at = if self.sequence_of_first() == Some(0) { now + RETRY } else { now };
-                self.reopen();
+                self.reopen(u32::MAX);
             }
             E::OutOfOrderSequence => {
                 let why = format!(
@@ -339,7 +353,13 @@ impl PartitionSendQueue {
             E::BatchTooLarge if first.records > 1 && !first.is_doubtful && !is_bound => {
                 let bytes = first.batch.buffered_bytes.min(self.batch_bytes_max);
                 self.batch_bytes_max = bytes / 2;
-                self.reopen();
+                self.reopen(u32::MAX);
+            }
+            // The leader refuses a whole batch for one record. Halving finds that, and the others get through.
+            E::KeyMissing | E::InvalidTimestamp | E::TimestampTooOld
+                if first.records > 1 && !first.is_doubtful && !is_bound =>
+            {
+                self.reopen(first.records.div_ceil(2));
             }
             E::BatchTooLarge => self.fail_first(too_large(&self.topic, first.bytes.len())),
             E::Denied => self.fail_first(Error::denied(&self.topic)),
@@ -373,10 +393,15 @@ impl PartitionSendQueue {
         (self.sequence, self.gap, self.known_by) = (0, None, None);
     }
 
-    /// Takes all sequence numbers back. None of the sealed batches is in the log.
-    fn reopen(&mut self) {
+    /// Takes all sequence numbers back. None of the sealed batches is in the log. The first one's parts get at most
+    /// `records_max` records.
+    fn reopen(&mut self, records_max: u32) {
         while let Some(sealed) = self.sealed.pop_back() {
-            for part in self.split(&sealed).into_iter().rev() {
+            for part in self
+                .split(&sealed, if self.sealed.is_empty() { records_max } else { u32::MAX })
+                .into_iter()
+                .rev()
+            {
                 self.open.push_front(part);
             }
         }
@@ -384,7 +409,11 @@ impl PartitionSendQueue {
     }
 
     /// Writes the records of a batch into as many open ones as the size limit needs.
-    fn split(&self, SealedBatch { batch: whole, bytes, .. }: &SealedBatch) -> Vec<OpenBatch> {
+    fn split(
+        &self,
+        SealedBatch { batch: whole, bytes, .. }: &SealedBatch,
+        records_max: u32,
+    ) -> Vec<OpenBatch> {
         let (header, mut unpacked) = (batch::parse_header(bytes).expect("it was written here"), Vec::new());
         let plain =
             batch::plain_records(&header, bytes, usize::MAX, &mut unpacked).expect("it was written here");
@@ -394,7 +423,11 @@ impl PartitionSendQueue {
                 (record.key, record.value, Some(header.timestamp_ms(record.timestamp_delta_ms)));
             let record =
                 Record { key, value, headers: record.headers().collect(), partition: None, timestamp_ms };
-            if parts.last().is_none_or(|last| last.writer.bytes() + record.bytes() > self.batch_bytes_max) {
+            let is_full = |last: &OpenBatch| {
+                last.writer.records() == records_max
+                    || last.writer.bytes() + record.bytes() > self.batch_bytes_max
+            };
+            if parts.last().is_none_or(is_full) {
                 let ticket = BatchTicket::new(self.index);
                 tickets.push((index, Arc::clone(&ticket)));
                 let batch = Batch { ticket, buffered_bytes: 0, deadline: whole.deadline };
