@@ -154,7 +154,7 @@ impl ConsumerBuilder {
             paused: BTreeSet::new(),
             is_first: true,
             routes: LeaderRoutes::new(topic, &self.env, Arc::clone(&inbox) as _),
-            watches: Watches::new(&self.env, Arc::clone(&inbox) as _),
+            watches: Watches::new(&self.env, Arc::clone(&inbox) as _, Arc::clone(&signal) as _),
             inbox,
             signal,
             partitions: (0..count).map(|_| PartitionReader::new(start.map(Origin::from), 0)).collect(),

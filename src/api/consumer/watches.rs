@@ -1,7 +1,7 @@
 //! A consumer's reads that wait for records. Each is answered once, with records or an error, unless it is cancelled.
 //!
 //! A local shard only says that there is something to read. That answer reads again on the shard's own thread, so the
-//! consumer is woken once, with the records. Another node gets one fetch for all of its partitions that are wanted.
+//! records are there when the consumer's thread is awake. Another node gets one fetch for all of its partitions that are wanted.
 
 #![expect(
     clippy::disallowed_types,
@@ -17,6 +17,7 @@ use highwater_shards::mail::{Answer, Op, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers;
 
 use crate::api::handle_env::HandleEnv;
+use crate::api::inbox::InboxOwner;
 use crate::api::link::requests::{KafkaCalls, PartitionRead};
 use crate::api::world::LocalShards;
 use crate::metadata::image::{Image, Topic};
@@ -49,11 +50,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Watches {
-    pub fn new(env: &Arc<HandleEnv>, inbox: Arc<dyn Answers>) -> Self {
+    pub fn new(env: &Arc<HandleEnv>, inbox: Arc<dyn Answers>, reader: Arc<dyn InboxOwner>) -> Self {
         let local = Arc::new_cyclic(|local| LocalWatches {
-            shards: env
-                .world
-                .enter(Arc::new(Rereader { local: Weak::clone(local), inbox: Arc::clone(&inbox) })),
+            shards: env.world.enter(Arc::new(Rereader {
+                local: Weak::clone(local),
+                inbox: Arc::clone(&inbox),
+                reader,
+            })),
             reads: Mutex::default(),
         });
         Self { env: Arc::clone(env), inbox, local, fetchers: BTreeMap::new() }
@@ -148,13 +151,17 @@ impl LocalWatches {
 struct Rereader {
     local: Weak<LocalWatches>,
     inbox: Arc<dyn Answers>,
+    reader: Arc<dyn InboxOwner>,
 }
 
 impl Answers for Rereader {
     fn on_answer(&self, token: Token, answer: Answer) {
         match answer {
             Answer::Read(Ok(read)) if read.records.is_empty() && read.watching => {}
-            Answer::Readable if self.local.upgrade().is_none_or(|local| local.read_again(token)) => {}
+            // A thread takes longer to wake up than the shard to read, so both begin now.
+            Answer::Readable if self.local.upgrade().is_none_or(|local| local.read_again(token)) => {
+                self.reader.on_answers();
+            }
             answer => self.inbox.on_answer(token, answer),
         }
     }

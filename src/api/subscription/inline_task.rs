@@ -56,7 +56,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "the wakes have to race")]
     fn no_wake_is_lost_and_none_is_left_for_later() {
         for _ in 0..200 {
             let ((sender, mut numbers), sum) =

@@ -26,6 +26,8 @@ const CONTROL: u16 = 1 << 5;
 #[derive(Default)]
 pub struct Log(pub BTreeMap<u64, Bytes>, pub u64, pub usize, Vec<Aborted>, pub u64);
 
+type Fates = dyn FnMut(QueueOpTarget, &Op) -> Fate;
+
 /// What becomes of an operation.
 #[derive(Clone, Copy)]
 pub enum Fate {
@@ -140,7 +142,7 @@ pub struct Rig {
     pub queue_set: QueueSet<()>,
     /// How far the wall clock is ahead.
     pub skew_ms: i64,
-    pub fate: Box<dyn FnMut(QueueOpTarget, &Op) -> Fate>,
+    pub fate: Box<Fates>,
     /// The group that calls go to.
     pub group: &'static str,
     reply: Option<QueueReply>,

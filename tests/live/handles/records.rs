@@ -67,7 +67,7 @@ fn a_remote_producer_takes_what_the_topic_takes() {
     let node = Alone::start("handles");
     let remote = node.remote();
     for (topic, limit) in [("small", 16 << 10), ("large", 4 << 20)] {
-        let topic = Topic::new(topic).partitions(1).setting("max.message.bytes", &limit.to_string());
+        let topic = Topic::new(topic).partitions(1).setting("max.message.bytes", limit.to_string());
         node.engine.create_topic(topic).wait().unwrap();
     }
     let small = remote.producer("small").linger(Duration::from_secs(3600)).open().unwrap();

@@ -36,7 +36,7 @@ impl fmt::Display for Program {
 
 struct IdleWaker;
 
-#[expect(clippy::manual_noop_waker, reason = "its clones are counted")]
+#[allow(unknown_lints, clippy::manual_noop_waker, reason = "its clones are counted")]
 impl Wake for IdleWaker {
     fn wake(self: Arc<Self>) {}
 }
