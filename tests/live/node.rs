@@ -4,7 +4,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -52,11 +52,15 @@ pub fn free_ports(count: u16) -> u16 {
     const FIRST: u32 = 15_000;
     const ALL: u32 = 16_000;
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    // A node also uses the UDP port with the same number.
-    let is_free = |port| {
-        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
-            && UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
-    };
+    // A socket that tried the port would stay open in any child that another test is just starting. A node also uses the
+    // UDP port with the same number.
+    let tables = ["tcp", "tcp6", "udp", "udp6"]
+        .map(|name| fs::read_to_string(format!("/proc/thread-self/net/{name}")));
+    let local_port =
+        |line: &str| u16::from_str_radix(line.split_whitespace().nth(1)?.rsplit(':').next()?, 16).ok();
+    let taken =
+        Vec::from_iter(tables.iter().flatten().flat_map(|table| table.lines()).filter_map(local_port));
+    let is_free = |port| !taken.contains(&port);
     for _ in 0..ALL {
         let step = NEXT.fetch_add(u32::from(count), Ordering::Relaxed);
         let first = FIRST + (std::process::id().wrapping_mul(97).wrapping_add(step)) % ALL;

@@ -118,6 +118,7 @@ impl Partition {
     /// - [`PartitionError::OutOfOrderSequence`] if a new producer must begin at sequence 0 and this batch does not
     /// - [`PartitionError::NotInTransaction`] if the batch is not part of the producer's open transaction, or would
     ///   open a transaction that the coordinator has not verified
+    /// - [`PartitionError::NotLeader`] if this log lacks the marker of the producer's previous transaction
     #[inline]
     pub fn check_transaction(&self, header: &BatchHeader) -> Result<(), PartitionError> {
         let open = header.producer.and_then(|producer| self.open_transaction(producer.id));
@@ -129,6 +130,8 @@ impl Partition {
                 Err(PartitionError::OutOfOrderSequence)
             }
             (Some(producer), None) if !self.needs_verification(producer) => Ok(()),
+            // The coordinator verifies a new epoch only after the old one's marker, which a successor has then taken.
+            (Some(producer), Some(_)) if !self.needs_verification(producer) => Err(PartitionError::NotLeader),
             _ => Err(PartitionError::NotInTransaction),
         }
     }

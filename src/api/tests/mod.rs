@@ -427,12 +427,14 @@ fn a_node_whose_hosted_shard_is_dropped_ends_with_words_and_can_start_again() {
 fn batches_need_memory_and_records_need_none() {
     with_topic("allocations", |engine| {
         let producer = engine.producer("t").linger(Duration::from_secs(3600)).open().unwrap();
+        // The first record starts the thread of the timers.
+        drop(producer.try_enqueue(Record::new("first")));
         let allocated = allocation_counter::measure(|| {
             for _ in 0..5000 {
                 producer.try_enqueue(Record::new(&[7; 100]).key("key")).expect("there is room");
             }
         });
-        assert!(allocated.count_total < 50, "{allocated:?}");
+        assert!(allocated.count_total < 25, "{allocated:?}");
         producer.flush().wait().expect("all are written");
     });
 }

@@ -211,6 +211,15 @@ fn a_verification_that_a_marker_or_an_election_overtook_opens_no_transaction() {
 }
 
 #[test]
+fn a_leader_that_has_missed_a_marker_sends_the_next_transaction_elsewhere() {
+    let mut rig = led(PartitionConfig::default());
+    rig.send(P, 0, "a");
+    let next = rig.offer(BUMPED, 0, "b");
+    rig.verify(Ok(stamp(1, next)));
+    assert_eq!(rig.error(next), Some(PartitionError::NotLeader));
+}
+
+#[test]
 fn a_late_marker_does_not_end_the_next_transaction() {
     let mut rig = led(PartitionConfig::default());
     rig.send(P, 0, "a");
