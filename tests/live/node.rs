@@ -261,6 +261,17 @@ impl Node {
     pub fn signal(&self, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, signal).unwrap();
+        if signal == rustix::process::Signal::STOP {
+            // The other threads go on until one has taken the signal.
+            let runs = |thread: fs::DirEntry| {
+                fs::read_to_string(thread.path().join("status"))
+                    .is_ok_and(|status| !status.contains("State:\tT"))
+            };
+            let threads = format!("/proc/{}/task", self.pid());
+            wait_for("all threads to stop", || {
+                (!fs::read_dir(&threads).ok()?.flatten().any(runs)).then_some(())
+            });
+        }
     }
 
     pub fn wait_exit(&mut self) -> ExitStatus {
