@@ -67,7 +67,7 @@ pub struct EmbeddedArgs {
     /// Setting of the topic, e.g. highwater.durability=replicated (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value, help_heading = "Cluster")]
     pub topic_config: Vec<(String, String)>,
-    /// Setting of the node in this process, e.g. cores.shards=[2] or cores.spin_us=1000 (repeatable)
+    /// Setting of the node in this process, e.g. `cores.shards=[2]` or `cores.spin_us=1000` (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value, help_heading = "Cluster")]
     pub set: Vec<(String, String)>,
     /// Setting of the other nodes that are started (repeatable)
