@@ -29,73 +29,27 @@
 //! [`shards`] the types that a protocol of your own works with. The other public items are plumbing between Highwater's
 //! crates, which `RUSTDOCFLAGS="--cfg internals"` shows.
 //!
-//! `config` and the parts without a feature are always compiled. Cargo features add the rest:
-//!
-//! | feature | adds |
-//! |---|---|
-//! | `node` | [`api`], which reaches other nodes over the Kafka protocol; enables `raft` and `swim` |
-//! | `kafka` | an alias for `node` |
-//! | `metrics` | `Engine::metrics`, and `/metrics`, health and administration over HTTP |
-//! | `metrics-prometheus` | an alias for `metrics` |
-//! | `compression` | compaction of compressed records, `compression.type`, and faster reading of zstd; needs a C compiler |
-//! | `tls` | encryption between nodes, TLS listeners and OAUTHBEARER; needs a C compiler |
-//! | `quic` | `cluster.transport: quic` |
-//! | `cli` | the commands of the `highwater` program |
-//! | `full`, the default | all of the above |
-//! | `glommio` | `cores.runtime: glommio`, and `Config::hosted` for executors of your own; needs git and a C compiler |
+//! `config` and the parts without a feature are always compiled. The default features add all the rest; `docs/embed.md`
+//! lists them under "Cargo features".
 //!
 //! With `tls`, make [`Wiping`] your global allocator. It erases the keys that TLS libraries leave in freed memory.
 
-mod allocator;
-#[cfg(feature = "node")]
-pub mod api;
-#[cfg(feature = "cli")]
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod cli;
-#[cfg(feature = "node")]
-mod client;
-pub mod config;
-#[cfg(feature = "raft")]
-mod descriptors;
-#[cfg(any(feature = "raft", feature = "swim"))]
-mod entropy;
-pub mod error;
-#[cfg(feature = "raft")]
-mod handle;
-#[cfg(feature = "cli")]
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod logging;
 #[cfg(any(test, doctest))]
 mod manual;
-#[cfg(feature = "node")]
-mod pem;
-#[cfg(feature = "raft")]
-pub mod raft;
-#[cfg(feature = "raft")]
-pub mod replication;
-#[cfg(feature = "swim")]
-pub mod runtime;
-#[cfg(feature = "raft")]
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod store;
-#[cfg(feature = "node")]
-pub mod testing;
-#[cfg(feature = "metrics")]
-mod text;
 
-pub use allocator::Wiping;
-#[cfg(feature = "node")]
-pub use api::{
-    AppendId, Caller, Calls, Consumer, Core, Delivery, Engine, Event, Group, GroupEvent, Job, Partition,
-    Placed, Producer, Protocol, Queue, ReadId, Record, Records, Remote, Resident, Serving, Session, Start,
-    Topic, Transaction, service,
-};
+#[cfg(feature = "raft")]
+#[doc(inline)]
+pub use highwater_base::handle::{Error, ErrorKind, Outcome, Pending, Result};
+#[doc(inline)]
+pub use highwater_base::{Wiping, error};
 #[cfg(feature = "cli")]
 #[doc(inline)]
-pub use cli::run;
-pub use config::{Config, Cores};
-#[cfg(feature = "raft")]
-pub use handle::{Error, ErrorKind, Outcome, Pending, Result};
+pub use highwater_cli::run;
+#[cfg(feature = "cli")]
+#[cfg_attr(not(internals), doc(hidden))]
+pub use highwater_cli::{
+    self as cli, cluster as cluster_commands, log_inspect, logging, topic as topic_commands,
+};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use highwater_control as control;
 pub use highwater_gossip as swim;
@@ -107,11 +61,31 @@ pub use highwater_metadata as metadata;
 pub use highwater_metadata::placement;
 #[cfg(feature = "raft")]
 pub use highwater_net as net;
+#[cfg(feature = "node")]
+#[doc(inline)]
+pub use highwater_node::api::{
+    self, AppendId, Caller, Calls, Consumer, Core, Delivery, Engine, Event, Group, GroupEvent, Job,
+    Partition, Placed, Producer, Protocol, Queue, ReadId, Record, Records, Remote, Resident, Serving,
+    Session, Start, Topic, Transaction, service,
+};
+#[doc(inline)]
+pub use highwater_node::config::{self, Config, Cores};
+#[cfg(feature = "swim")]
+#[doc(inline)]
+pub use highwater_node::runtime;
+#[cfg(feature = "node")]
+#[doc(inline)]
+pub use highwater_node::testing;
+#[cfg(feature = "raft")]
+#[doc(inline)]
+pub use highwater_raft as raft;
+#[cfg(feature = "raft")]
+#[doc(inline)]
+pub use highwater_replication as replication;
 pub use highwater_shards as shards;
 pub use highwater_shards::partition::isr;
 #[cfg(feature = "glommio")]
 pub use highwater_shards::reactor::glommio;
-
-#[cfg(feature = "cli")]
+#[cfg(feature = "raft")]
 #[cfg_attr(not(internals), doc(hidden))]
-pub use cli::{cluster as cluster_commands, log_inspect, topic as topic_commands};
+pub use highwater_store as store;

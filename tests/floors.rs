@@ -84,25 +84,14 @@ const PACKAGES: [Package; 2] = [
             ("kafka", Pure(1)),
             ("services", Pure(1)),
             ("host", Pure(2)),
-            ("allocator", Driver),
-            ("pem", Driver),
-            ("testing", Driver),
-            ("text", Driver),
-            ("config", Driver),
-            ("descriptors", Driver),
-            ("entropy", Driver),
-            ("error", Driver),
-            ("handle", Driver),
-            ("logging", Driver),
-            ("manual", Driver),
-            ("cli", Driver),
-            ("client", Driver),
+            ("base", Driver),
+            ("net", Driver),
             ("store", Driver),
             ("raft", Driver),
             ("replication", Driver),
-            ("net", Driver),
-            ("runtime", Driver),
-            ("api", Driver),
+            ("node", Driver),
+            ("cli", Driver),
+            ("manual", Driver),
         ],
         crates: &[
             ("metadata", "highwater_metadata"),
@@ -115,6 +104,12 @@ const PACKAGES: [Package; 2] = [
             ("queues", "highwater_queues"),
             ("services", "highwater_services"),
             ("tier", "highwater_tier"),
+            ("base", "highwater_base"),
+            ("store", "highwater_store"),
+            ("raft", "highwater_raft"),
+            ("replication", "highwater_replication"),
+            ("node", "highwater_node"),
+            ("cli", "highwater_cli"),
         ],
         siblings: &[],
     },
@@ -166,8 +161,8 @@ const UNSAFE_FILES: [&str; 22] = [
     "shards/src/reactor/uring/ring/uring.rs",
     "shards/src/reactor/uring/send.rs",
     "shards/src/reactor/uring/stalls.rs",
-    "src/allocator.rs",
-    "src/runtime/doorbell.rs",
+    "src/base/allocator.rs",
+    "src/node/runtime/doorbell.rs",
 ];
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -584,6 +579,20 @@ fn unsafe_stands_only_in_the_named_driver_files() {
     }
     let named: BTreeSet<String> = UNSAFE_FILES.iter().map(|file| (*file).to_owned()).collect();
     assert_eq!(with_unsafe, named, "left: files with `unsafe`; right: files that may have it");
+}
+
+#[test]
+fn the_drivers_log_under_the_paths_that_users_filter_by() {
+    let folders = ["store", "raft", "replication", "node", "cli"];
+    let mut files =
+        Vec::from_iter(folders.iter().flat_map(|name| sources(&Path::new(ROOT).join("src").join(name))));
+    files.retain(|file| {
+        let levels = ["trace", "debug", "info", "warn", "error"];
+        let is_macro =
+            |path: &[String]| matches!(path, [of, name] if of == "tracing" && levels.contains(&&**name));
+        paths(&tokens(&fs::read_to_string(file).unwrap())).iter().any(|(_, path)| is_macro(path))
+    });
+    assert!(files.is_empty(), "log with the macros of `highwater_base`: {files:?}");
 }
 
 #[test]

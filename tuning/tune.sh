@@ -7,4 +7,4 @@ for program in highwater "${CARGO_TARGET_DIR:-$checkout/target}"/{release,debug}
     fi
 done
 echo "there is no highwater with the command tune on the PATH or in this checkout; building it with cargo" >&2
-exec cargo run --release --manifest-path "$checkout/Cargo.toml" --bin highwater -- tune "$@"
+exec cargo run --release --manifest-path "$checkout/Cargo.toml" -p highwater -- tune "$@"

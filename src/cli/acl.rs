@@ -11,10 +11,12 @@ use serde_json::Value;
 use super::NodeArgs;
 use super::connect::KafkaConnection;
 use super::output::{TextTable, check_code, pretty, print, refused};
-use crate::error::{ExitStatus, Failure};
-use crate::kafka::messages::security::*;
-use crate::kafka::security::acls::ANY;
-use crate::metadata::security::acl::{Acl, Operation, Pattern, Permission, Resource, ResourceType, WILDCARD};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_kafka::messages::security::*;
+use highwater_kafka::security::acls::ANY;
+use highwater_metadata::security::acl::{
+    Acl, Operation, Pattern, Permission, Resource, ResourceType, WILDCARD,
+};
 
 pub(super) const HELP: &str = "\
 Examples:

@@ -16,9 +16,9 @@ use super::AdminArgs;
 use super::hedging::first_to_answer;
 use super::output::{printable, refused, show};
 use super::progress::step;
-use crate::client::{BlockingStream, ClientCredentials, ConnectionSecurity};
-use crate::config::HostPort;
-use crate::error::{ExitStatus, Failure};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::client::{BlockingStream, ClientCredentials, ConnectionSecurity};
+use highwater_node::config::HostPort;
 
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 

@@ -10,7 +10,7 @@ use super::AdminArgs;
 use super::admin::report;
 use super::output::{count, printable, show, size};
 use super::progress::ProgressLine;
-use crate::error::{ExitStatus, Failure};
+use highwater_base::error::{ExitStatus, Failure};
 
 pub(super) const HELP: &str = "\
 Examples:

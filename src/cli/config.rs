@@ -14,13 +14,13 @@ use super::output::{CommandResults, pretty, print, printable, refused};
 use super::serve::{Overrides, load_or_refuse, with_file};
 use super::supervisor_command::SupervisorCommand;
 use super::values::key_and_value;
-use crate::config::declared::{Authority, authority_of};
-use crate::config::reload::{ConfigDifference, effective};
-use crate::config::{Memory, memory_limit, render_effective, render_reference};
-use crate::error::{ExitStatus, Failure};
-use crate::runtime::boot::{check_files, plan_cores};
-use crate::runtime::io_backend::{IoStatus, executors_of};
-use crate::runtime::mismatches::Mismatch;
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::config::declared::{Authority, authority_of};
+use highwater_node::config::reload::{ConfigDifference, effective};
+use highwater_node::config::{Memory, memory_limit, render_effective, render_reference};
+use highwater_node::runtime::boot::{check_files, plan_cores};
+use highwater_node::runtime::io_backend::{IoStatus, executors_of};
+use highwater_node::runtime::mismatches::Mismatch;
 
 /// The subcommands of `highwater config`.
 #[derive(Debug, Subcommand)]

@@ -10,9 +10,9 @@ use zeroize::Zeroizing;
 use super::hedging::first_to_answer;
 use super::progress::warn_of_stray_characters;
 use super::serve::read_file;
-use crate::client::{BlockingClient, BlockingStream, ClientCredentials, ConnectionSecurity};
-use crate::config::ENV_PASSWORD;
-use crate::error::{ExitStatus, Failure};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::client::{BlockingClient, BlockingStream, ClientCredentials, ConnectionSecurity};
+use highwater_node::config::ENV_PASSWORD;
 
 /// A connection to the Kafka port of a node.
 pub(super) type KafkaConnection = BlockingClient<Box<dyn BlockingStream>>;

@@ -12,8 +12,8 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 
 use super::serve::read_file;
-use crate::config::yaml::{self, YamlNode, YamlValue};
-use crate::config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
+use highwater_node::config::yaml::{self, YamlNode, YamlValue};
+use highwater_node::config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
 
 /// The context file's keys that hold paths. A relative path is resolved against the file's folder, and `~/`
 /// is the home directory.
@@ -107,8 +107,8 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
-    use crate::cli::Cli;
-    use crate::config::{Sources, load};
+    use crate::Cli;
+    use highwater_node::config::{Sources, load};
 
     #[test]
     fn flags_override_variables_and_variables_override_the_context() {

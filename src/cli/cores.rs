@@ -7,7 +7,7 @@ use serde_json::json;
 use super::AdminArgs;
 use super::output::{TextTable, count, printable, refused};
 use super::progress::step;
-use crate::error::Failure;
+use highwater_base::error::Failure;
 
 /// The moves in one request. A node makes them one after the other.
 const BATCH: usize = 4;

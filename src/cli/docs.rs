@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Cli;
 use super::output::{file_error, print, show, write};
-use crate::error::Failure;
-use crate::metadata::image::FeatureLevel;
+use highwater_base::error::Failure;
+use highwater_metadata::image::FeatureLevel;
 
 /// The arguments of `highwater completion`.
 #[derive(Debug, Args)]
@@ -48,7 +48,8 @@ impl ManArgs {
     }
 }
 
-const COMMIT: &str = env!("BUILD_COMMIT");
+/// The commit that the program was built from.
+pub const COMMIT: &str = env!("BUILD_COMMIT");
 
 /// What `--version` prints after the program's name.
 pub(super) static VERSION: LazyLock<String> = LazyLock::new(|| {

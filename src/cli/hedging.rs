@@ -11,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::progress::{ProgressLine, step};
-use crate::error::{ExitStatus, Failure};
+use highwater_base::error::{ExitStatus, Failure};
 
 /// How long to wait for a node's response before also trying the next address.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);

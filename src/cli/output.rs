@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::error::{ExitStatus, Failure};
-use crate::text::is_hidden;
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_base::text::is_hidden;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Align {

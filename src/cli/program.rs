@@ -9,16 +9,16 @@ use std::process::ExitCode;
 use serde_json::json;
 
 use super::{Cli, Command, DevCommand, ServeArgs, Stop, Supervisor};
-use crate::api::{Engine, OnCores, Serving, Settings};
-use crate::config::{AdminAccess, Config, LoadedConfig, LogFormat};
-use crate::error::{ExitStatus, Failure};
 use crate::logging;
-use crate::runtime::boot::Addresses;
-use crate::runtime::signals::StopSignals;
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::api::{Engine, OnCores, Serving, Settings};
+use highwater_node::config::{AdminAccess, Config, LoadedConfig, LogFormat};
+use highwater_node::runtime::boot::Addresses;
+use highwater_node::runtime::signals::StopSignals;
 
 /// Runs the `highwater` program as your `main`, with its commands, flags, configuration, log and signals. If the command
 /// line starts a node, `extend` adds your services and protocols to it.
-pub fn run(extend: impl FnOnce(Serving) -> crate::Result<Serving>) -> ExitCode {
+pub fn run(extend: impl FnOnce(Serving) -> highwater_base::handle::Result<Serving>) -> ExitCode {
     let mut format = LogFormat::Human;
     let done = match Cli::parse() {
         Command::Serve(args) => {
@@ -83,7 +83,7 @@ fn serve(args: &ServeArgs, loaded: &LoadedConfig, on_cores: &OnCores) -> Result<
     // The kernel zeroes a whole huge page when its first byte is touched, and the shard has to wait for that.
     // While memory grows, as when replicas are moved to this node, such waits took most of a shard's time.
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-        tracing::warn!(
+        highwater_base::warn!(
             %error,
             "cannot disable transparent huge pages; requests may take longer while memory grows"
         );
@@ -117,10 +117,10 @@ fn serve(args: &ServeArgs, loaded: &LoadedConfig, on_cores: &OnCores) -> Result<
     });
     if let Some(stop) = asked_to_stop {
         let cause = if let Stop::Signal(name) = stop { name } else { "restart" };
-        tracing::info!("{cause}: stopping; accepted records are flushed, then connections close");
+        highwater_base::info!("{cause}: stopping; accepted records are flushed, then connections close");
     }
     engine.stop()?;
-    tracing::info!("stopped");
+    highwater_base::info!("stopped");
     drop(logging);
     // A signal that arrived while the node stopped overrides a restart.
     let is_terminated = async {

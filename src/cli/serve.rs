@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::values::key_and_value;
-use crate::config::{
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::config::{
     ENV_CONFIG, FILE_BYTES_MAX, LoadedConfig, LogFormat, Setting, Sources, decode, load, log_format,
 };
-use crate::error::{ExitStatus, Failure};
 
 /// Maximum number of bytes read from a configuration file. This is one more than the size limit, so that an oversized
 /// file is detected.

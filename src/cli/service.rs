@@ -17,16 +17,18 @@ use super::output::{TextTable, check_code, count, or_dash, printable, refused, s
 use super::progress::ProgressLine;
 use super::topic::{RESOURCE_TOPIC, leaders, metadata};
 use super::values::{TopicOrPartition, target};
-use crate::error::{ExitStatus, Failure};
-use crate::kafka::messages::cluster::{
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_kafka::messages::cluster::{
     AlterConfigsResource, AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
     IncrementalAlterConfigsRequest,
 };
-use crate::kafka::messages::metadata::{MetadataResponse, MetadataResponsePartition, MetadataResponseTopic};
-use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use crate::metadata::services::{Purpose, snapshots_of};
-use crate::metadata::topic_config::{SERVICE, SKIPPED};
-use crate::runtime::services::ServiceSummary;
+use highwater_kafka::messages::metadata::{
+    MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
+};
+use highwater_kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use highwater_metadata::services::{Purpose, snapshots_of};
+use highwater_metadata::topic_config::{SERVICE, SKIPPED};
+use highwater_node::runtime::admin::services::ServiceSummary;
 
 pub(super) const HELP: &str = "\
 Examples:

@@ -17,15 +17,15 @@ use super::ServeArgs;
 use super::docs::VersionInfo;
 use super::rotation::{RotationStep, SecretFingerprint, fingerprint};
 use super::supervisor_command::{FollowerLagTotals, SupervisorCommand};
-use crate::api::Client;
-use crate::config::reload::{self, ConfigDifference};
-use crate::config::{Config, Mode};
-use crate::error::{ExitStatus, Failure};
 use crate::logging::Logging;
-use crate::metadata::image::FeatureLevel;
-use crate::runtime::certificates::Certificates;
-use crate::runtime::signals::StopSignals;
-use crate::runtime::{Command, ask};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_metadata::image::FeatureLevel;
+use highwater_node::api::Client;
+use highwater_node::config::reload::{self, ConfigDifference};
+use highwater_node::config::{Config, Mode};
+use highwater_node::runtime::certificates::Certificates;
+use highwater_node::runtime::signals::StopSignals;
+use highwater_node::runtime::{Command, ask};
 
 /// Maximum number of queued operator requests. Further requests are refused.
 const ORDERS_MAX: usize = 16;
@@ -74,7 +74,7 @@ impl<'a> Supervisor<'a> {
                         return Stop::Signal(signal);
                     }
                     if let Err(why) = self.reload().await {
-                        tracing::error!("SIGHUP: keeping the running configuration: {why}");
+                        highwater_base::error!("SIGHUP: keeping the running configuration: {why}");
                     }
                 }
                 Some(given) = orders.recv() => {
@@ -135,7 +135,7 @@ impl<'a> Supervisor<'a> {
         self.reload_secrets(reload::adopt(&self.running, &new)).await?;
         let mut differences = self.apply(&new).await?;
         differences.extend(secrets);
-        tracing::info!(changes = differences.len(), "reloaded the configuration");
+        highwater_base::info!(changes = differences.len(), "reloaded the configuration");
         Ok(differences)
     }
 
@@ -164,7 +164,7 @@ impl<'a> Supervisor<'a> {
     async fn reload_secrets(&mut self, config: Config) -> Result<(), String> {
         let (secrets, security) = (self.checked_secrets(&config)?, Box::new(config.security));
         if self.ask(|reply| Command::ReloadSecrets { security, reply }).await?? {
-            tracing::info!("the cluster's secrets changed");
+            highwater_base::info!("the cluster's secrets changed");
         }
         self.secrets = secrets;
         Ok(())
@@ -188,12 +188,12 @@ impl<'a> Supervisor<'a> {
         self.running = config;
         for ConfigDifference { key, old, new, needs_restart } in &differences {
             match needs_restart {
-                true => tracing::warn!("`{key}` stays {old}: the change to {new} needs a restart"),
+                true => highwater_base::warn!("`{key}` stays {old}: the change to {new} needs a restart"),
                 // The new level would hide its own announcement.
                 false if key == "log.level" && !tracing::enabled!(tracing::Level::INFO) => {
-                    tracing::warn!("`{key}` changed from {old} to {new}")
+                    highwater_base::warn!("`{key}` changed from {old} to {new}")
                 }
-                false => tracing::info!("`{key}` changed from {old} to {new}"),
+                false => highwater_base::info!("`{key}` changed from {old} to {new}"),
             }
         }
         Ok(differences)

@@ -16,7 +16,7 @@ use super::hedging::watch;
 use super::moves::summary;
 use super::output::{printable, refused};
 use super::rotation::RotationStep;
-use crate::error::{ExitStatus, Failure};
+use highwater_base::error::{ExitStatus, Failure};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::serve::read_file;
 use super::values::before;
 use super::*;
-use crate::config::{Sources, load};
+use highwater_node::config::{Sources, load};
 
 fn command(line: &str) -> Result<Command, clap::Error> {
     Cli::try_parse_from(line.split_whitespace()).map(Cli::into_command)

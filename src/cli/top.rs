@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::AdminArgs;
 use super::output::{TextTable, count, or_dash, printable, show, size, write};
-use crate::error::Failure;
+use highwater_base::error::Failure;
 
 /// The arguments of `highwater top`.
 #[derive(Debug, Args)]

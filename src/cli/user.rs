@@ -11,11 +11,11 @@ use super::NodeArgs;
 use super::connect::KafkaConnection;
 use super::output::{CommandResults, TextTable, check_code, pretty, print, printable, refused};
 use super::progress::warn_of_stray_characters;
-use crate::config::read_password;
-use crate::error::{ExitStatus, Failure};
-use crate::kafka::messages::security::*;
-use crate::kafka::security::scram::salt_password;
-use crate::metadata::security::users::{ITERATIONS, Scram};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_kafka::messages::security::*;
+use highwater_kafka::security::scram::salt_password;
+use highwater_metadata::security::users::{ITERATIONS, Scram};
+use highwater_node::config::read_password;
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -93,7 +93,8 @@ fn describe(
 }
 
 fn random() -> Result<[u8; 16], Failure> {
-    crate::entropy::entropy().map_err(|error| Failure::new(ExitStatus::Environment, error.to_string()))
+    highwater_base::entropy::entropy()
+        .map_err(|error| Failure::new(ExitStatus::Environment, error.to_string()))
 }
 
 fn create(args: &CreateUserArgs, out: &mut dyn Write) -> Result<(), Failure> {

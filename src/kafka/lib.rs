@@ -12,6 +12,7 @@
 
 mod admin;
 pub mod api;
+mod calls;
 mod changes;
 mod configs;
 mod consumers;

@@ -16,6 +16,7 @@ use highwater_shards::time::Instant;
 use highwater_shards::transaction::TransactionClaim;
 
 use super::api::{ApiKey, PRODUCE_VERSION_MIN, begin_response};
+use super::calls::Calls;
 use super::errors::ErrorCode;
 use super::leaders::{LeaderHints, MetadataWait, RefusedPartition};
 use super::messages::produce::SERVICE_TAG;
@@ -23,13 +24,11 @@ use super::request::{Kafka, RequestContext};
 use super::route::{TopicKey, read_topic, route, topic_size_min};
 use super::security::{Operation, Resource};
 use super::services;
-use super::shares;
 use super::transactions::for_version;
 use super::wire::{DecodeError, Reader, Wire as _};
-use highwater_metadata::image::Image;
+use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::queues::is_ledger;
 use highwater_metadata::slots::is_internal;
-use highwater_queues::wire::QueueCall;
 use highwater_shards::ids::{ConnId, NodeId};
 
 /// The state of one Produce request, from its arrival to its response.
@@ -95,6 +94,21 @@ struct ProduceParams {
     claim: Option<TransactionClaim>,
 }
 
+/// Returns the topic if the sender may append records to it.
+fn writable<'a>(
+    kafka: &Kafka,
+    image: &Image,
+    header: &RequestContext,
+    key: &TopicKey,
+    found: Result<&'a Topic, ErrorCode>,
+) -> Result<&'a Topic, ErrorCode> {
+    let topic = kafka.authorize_found(image, header, Operation::Write, key, found)?;
+    // Only coordinators and queues write to internal topics.
+    let is_own_ledger = header.conn.listener() == ConnId::NODES && is_ledger(&topic.name);
+    let is_closed = is_internal(&topic.name) && !is_own_ledger || services::is_closed(topic, header);
+    if is_closed { Err(ErrorCode::InvalidTopic) } else { Ok(topic) }
+}
+
 impl PendingProduce {
     pub fn start(
         kafka: &Kafka,
@@ -125,51 +139,24 @@ impl PendingProduce {
         };
         for _ in 0..topic_count {
             let (key, topic) = read_topic(r, v, by_id, image)?;
-            let service = services::log_of(topic).filter(|_| params.refusal.is_none());
-            let (found, is_node) = (topic, header.conn.listener() == ConnId::NODES);
-            // A call to a queue needs other rights, so `write` is checked, and its denial logged, only for records.
-            let topic = LazyCell::new(|| {
-                let topic = match service {
-                    Some(_) => topic,
-                    None => kafka.authorize_found(image, &header, Operation::Write, &key, topic),
-                };
-                // Only coordinators and queues write to internal topics.
-                let is_internal = topic.is_ok_and(|topic| {
-                    is_internal(&topic.name) && !(is_node && is_ledger(&topic.name))
-                        || services::is_closed(topic, &header)
-                });
-                if is_internal { Err(ErrorCode::InvalidTopic) } else { topic }
-            });
+            let calls = Calls::new(kafka, image, &header, &key, topic);
+            // A call needs other rights, so `write` is checked, and its denial logged, only for records.
+            let writable = LazyCell::new(|| writable(kafka, image, &header, &key, topic));
             let partition_count = r.array_len(v, if v.flexible { 6 } else { 8 })?;
             request.partitions.reserve(partition_count);
             for _ in 0..partition_count {
                 let index = r.i32()?;
                 let records = r.bytes(v)?.filter(|records| !records.is_empty());
                 r.skip_tags(v)?;
-                let is_for_queue = records.as_deref().is_some_and(QueueCall::is_one);
-                let topic = match is_for_queue {
-                    true => kafka.authorize_found(image, &header, Operation::Read, &key, found),
-                    false => *topic,
-                };
-                let target = match (params.refusal, topic, records) {
-                    (None, Ok(topic), Some(call)) if is_for_queue => {
-                        shares::admit(kafka, image, &header, (topic, index), call)
-                    }
+                let call = params.refusal.is_none().then(|| calls.admit(index, records.as_ref())).flatten();
+                let target = call.unwrap_or_else(|| match (params.refusal, *writable, records) {
                     (Some(code), _, _) | (None, Err(code), _) => Err(code),
-                    (None, Ok(topic), request) if service.is_some() => {
-                        services::admit(kafka, image, &header, (topic, index), request.unwrap_or_default())
-                    }
                     (None, Ok(_), None) => Err(ErrorCode::InvalidRecord),
-                    (None, Ok(_), Some(records)) if v.number < ZSTD_FROM && is_zstd(&records) => {
-                        Err(ErrorCode::UnsupportedCompressionType)
-                    }
-                    (None, Ok(_), Some(records)) if params.claim.is_none() && is_transactional(&records) => {
-                        Err(ErrorCode::TransactionalIdAuthorizationFailed)
-                    }
                     (None, Ok(topic), Some(records)) => {
+                        params.check(v.number, &records)?;
                         route(image, kafka.config.node, topic, index).map(|to| (to, params.append(records)))
                     }
-                };
+                });
                 let outcome = match target {
                     Ok(((shard, partition), op)) => {
                         cx.submit(shard, partition, header.token(request.partitions.len()), op);
@@ -339,6 +326,17 @@ fn is_zstd(records: &[u8]) -> bool {
 }
 
 impl ProduceParams {
+    /// Refuses records that a request of this kind and version must not hold.
+    fn check(&self, version: i16, records: &Bytes) -> Result<(), ErrorCode> {
+        if version < ZSTD_FROM && is_zstd(records) {
+            Err(ErrorCode::UnsupportedCompressionType)
+        } else if self.claim.is_none() && is_transactional(records) {
+            Err(ErrorCode::TransactionalIdAuthorizationFailed)
+        } else {
+            Ok(())
+        }
+    }
+
     fn append(&self, records: Bytes) -> Op {
         let op = Op::Append { acks: self.acks, deadline: self.deadline, records };
         match &self.claim {

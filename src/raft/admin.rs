@@ -14,7 +14,7 @@ use openraft::{ChangeMembers, Instant as _};
 use super::Raft;
 use super::stop::STOPPING;
 use super::types::{DiskId, Member, TypeConfig, node_id, raft_id};
-use crate::control::membership::VACANT;
+use highwater_control::membership::VACANT;
 
 /// Maximum number of log entries that a learner may lack when it becomes a voter.
 const PROMOTE_LAG_MAX: u64 = 1000;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 pub use super::log::LogWriter;
-pub use crate::store::folder::{Backend, File, Folder};
+pub use highwater_store::folder::{Backend, File, Folder};
 
 // The name that released versions have for this type.
 #[doc(hidden)]
@@ -57,7 +57,7 @@ pub(super) async fn retry_while_disk_full<T: Send + 'static>(
             return result;
         }
         if !waits {
-            tracing::warn!("disk full: no space left for a snapshot of the metadata; retrying");
+            highwater_base::warn!("disk full: no space left for a snapshot of the metadata; retrying");
             waits = true;
         }
         tokio::time::sleep(DISK_FULL_BACKOFF).await;

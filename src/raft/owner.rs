@@ -14,11 +14,11 @@ use highwater_shards::ids::{NodeId, Revision};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Event, RaftError};
-use crate::control::{Input, ProposalId};
-use crate::metadata::command::Entry;
-use crate::metadata::envelope::{self, EnvelopeError, Schema};
-use crate::metadata::image::Image;
-use crate::metadata::snapshot;
+use highwater_control::{Input, ProposalId};
+use highwater_metadata::command::Entry;
+use highwater_metadata::envelope::{self, EnvelopeError, Schema};
+use highwater_metadata::image::Image;
+use highwater_metadata::snapshot;
 
 const PROGRAM: Schema = Schema { name: "state of a Raft store", kind: 21, schema: 1 };
 

@@ -25,8 +25,8 @@ use super::state::WholeSnapshot;
 use super::stop::{STOPPING, StopFlag};
 use super::types::{DiskId, Member, TypeConfig, Vote, node_id};
 use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy};
-use crate::control::membership::VACANT;
-use crate::net::{CallError, Class, Network};
+use highwater_control::membership::VACANT;
+use highwater_net::{CallError, Class, Network};
 
 /// Maximum number of appends in flight to one node.
 const APPENDS_IN_FLIGHT: usize = 4;
@@ -187,7 +187,7 @@ impl<N: Network> RaftClient<N> {
     /// be running from a restored backup without knowing it.
     fn send_older_copy_notice(&self, notice: OlderCopy) {
         let Some(to) = self.to.filter(|to| self.acknowledged.is_notice_due((*to, self.disk))) else { return };
-        tracing::warn!(
+        highwater_base::warn!(
             "node {to} lacks entries of the metadata log that it had acknowledged, so its data directory is \
              an older copy: it gets no new entries. Run `highwater cluster replace {to}`, then start it again"
         );

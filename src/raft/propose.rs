@@ -24,8 +24,8 @@ use super::serve::answer_of;
 use super::state::{LocalProposal, RaftShared};
 use super::types::{Payload, Tag, node_id};
 use super::wire::{self, Propose, ProposeAnswer};
-use crate::control::ProposalId;
-use crate::net::{CallError, Class, Network};
+use highwater_control::ProposalId;
+use highwater_net::{CallError, Class, Network};
 
 /// How long a proposal is retried while no leader accepts it.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -30,8 +30,8 @@ use super::state::RaftShared;
 use super::stop::STOPPING;
 use super::types::{Payload, TypeConfig, Vote, node_id, raft_id};
 use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy, PositionRequest, Propose, ProposeAnswer};
-use crate::net::Incoming;
-use crate::net::auth::PeerIdentity;
+use highwater_net::Incoming;
+use highwater_net::auth::PeerIdentity;
 
 /// Maximum number of calls in progress. Further calls are refused, and their callers retry.
 const CALLS_MAX: usize = 1024;

@@ -21,8 +21,8 @@ use crc_fast::{CrcAlgorithm, Digest};
 use super::applied_state::AppliedState;
 use super::host::{File, Folder};
 use super::owner::SnapshotState;
-use crate::metadata::envelope::{self, Schema};
-use crate::store::StoreError;
+use highwater_metadata::envelope::{self, Schema};
+use highwater_store::StoreError;
 
 /// Name of the current snapshot's file in the Raft folder.
 const CURRENT: &str = "snapshot";
@@ -205,7 +205,7 @@ mod tests {
     use highwater_shards::ids::Revision;
 
     use super::*;
-    use crate::store::folder::FsFolder;
+    use highwater_store::folder::FsFolder;
 
     fn folder(name: &str) -> FsFolder {
         let path = std::env::temp_dir().join(format!("highwater-snapshot-{name}-{}", std::process::id()));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     fn content() -> SnapshotContent {
-        let mut image = crate::metadata::image::Image::default();
+        let mut image = highwater_metadata::image::Image::default();
         image.revision = Revision(7);
         SnapshotContent {
             machine: AppliedState { revision: Revision(7), ..AppliedState::default() },

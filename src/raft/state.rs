@@ -24,7 +24,7 @@ use super::owner::{OwnerEvent, SnapshotState, StateOwner};
 use super::snapshot::{self, SnapshotContent, SnapshotFile};
 use super::stop::StopFlag;
 use super::types::{LogId, SnapshotMeta, StoredMembership, Tag, TypeConfig};
-use crate::control::ProposalId;
+use highwater_control::ProposalId;
 
 /// A snapshot is due once this many bytes of entries have been applied, regardless of the entry count.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::types::{TypeConfig, raft_id};
 use super::wire::{self, TRANSFER_LEADER};
 use super::{AdminError, Raft};
-use crate::net::{CallError, Class, Network};
+use highwater_net::{CallError, Class, Network};
 
 /// Polling interval while waiting for a new leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-pub use crate::metadata::image::DiskId;
+pub use highwater_metadata::image::DiskId;
 
 openraft::declare_raft_types!(
     /// The openraft type configuration for the cluster's single Raft group. It allows at most one leader per term, so
@@ -60,7 +60,7 @@ pub struct Tag {
 /// The content of a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Payload {
-    /// A change of the metadata: an encoded [`crate::metadata::command::Entry`].
+    /// A change of the metadata: an encoded [`highwater_metadata::command::Entry`].
     Entry {
         /// Identifies the proposal for deduplication; an entry with `None` is not deduplicated.
         tag: Option<Tag>,

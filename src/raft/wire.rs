@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::types::{LogId, Payload, TypeConfig, Vote};
-use crate::metadata::envelope::{self, EnvelopeError, Schema};
+use highwater_metadata::envelope::{self, EnvelopeError, Schema};
 
 /// Call kind of AppendEntries, from a leader to a follower.
 pub const APPEND: u16 = 0x0101;

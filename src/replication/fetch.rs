@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::log::{Entry, Log, end_of_epoch, epoch_before};
 use super::partition::{ManagedReplica, now};
-use crate::net::body::Schema;
-use crate::net::{Class, Network};
+use highwater_net::body::Schema;
+use highwater_net::{Class, Network};
 
 /// The kind of the calls between managers.
 pub const KIND: u16 = 0x03f0;
@@ -101,7 +101,9 @@ pub(super) async fn follow<L: Log>(
             Ok(()) => has_warned = false,
             Err(error) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    tracing::warn!("partition {id} cannot follow node {leader}, and keeps trying: {error}");
+                    highwater_base::warn!(
+                        "partition {id} cannot follow node {leader}, and keeps trying: {error}"
+                    );
                 }
                 tokio::time::sleep(RETRY).await;
             }
@@ -130,11 +132,11 @@ async fn fetch_once<L: Log>(
         leader,
         Class::Append,
         KIND,
-        crate::net::body::seal(SCHEMA, &fetch).into(),
+        highwater_net::body::seal(SCHEMA, &fetch).into(),
         CALL_TIMEOUT,
     );
-    let fetched =
-        crate::net::body::open(SCHEMA, &call.await.map_err(io::Error::other)?).map_err(io::Error::other)?;
+    let fetched = highwater_net::body::open(SCHEMA, &call.await.map_err(io::Error::other)?)
+        .map_err(io::Error::other)?;
     let mut log = partition.log.lock().await;
     // What an earlier leader has sent may lie beyond what the new one has compared.
     if !partition.is_in(epoch) {
@@ -149,7 +151,7 @@ async fn fetch_once<L: Log>(
             let own =
                 if let Some(common) = common { end_of_epoch(&mut *log, common).await? } else { log.start() };
             let end = end.min(own).max(log.start());
-            tracing::info!("partition {id}: truncating to the leader's epoch end, offset {end}");
+            highwater_base::info!("partition {id}: truncating to the leader's epoch end, offset {end}");
             (log.truncate(end).await, 0)
         }
         EntriesResponse::Behind(start) => (log.start_at(start).await, 0),

@@ -8,7 +8,7 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::sleep;
 
 use super::*;
-use crate::net::{CallError, Class};
+use highwater_net::{CallError, Class};
 
 #[derive(Clone, Default)]
 struct Memory(Rc<RefCell<(u64, Vec<Entry>)>>);

@@ -14,7 +14,8 @@ const SECTOR: usize = 512;
 
 /// A disk whose power can fail. Clones share the same disk.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct CrashDisk(Arc<Mutex<State>>);
+#[doc(hidden)]
+pub struct CrashDisk(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -51,7 +52,8 @@ impl Write {
 
 /// Truncates `bytes` or pads it with zeros. This avoids `Vec::resize`, which writes byte by byte in unoptimised
 /// builds.
-pub(crate) fn resize(bytes: &mut Vec<u8>, len: usize) {
+#[doc(hidden)]
+pub fn resize(bytes: &mut Vec<u8>, len: usize) {
     bytes.truncate(len);
     bytes.extend_from_slice(&vec![0; len - bytes.len()]);
 }

@@ -18,8 +18,8 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use super::begin_write;
 use super::error::StoreErrorCause;
 use super::identity::{IDENTITY, Identity};
-use crate::control::{Arrivals, Placements};
-use crate::metadata::envelope;
+use highwater_control::{Arrivals, Placements};
+use highwater_metadata::envelope;
 
 /// Version of the store's layout on disk. Version 1 also held the metadata log.
 pub(super) const FORMAT: u32 = 2;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use highwater_shards::ids::NodeId;
 
-use crate::metadata::envelope::EnvelopeError;
+use highwater_metadata::envelope::EnvelopeError;
 
 /// Why the node's store or the Raft log cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +91,8 @@ pub enum StoreError {
 
 /// A store error without a file path. [`StoreErrorCause::at`] adds the path.
 #[derive(Debug)]
-pub(crate) enum StoreErrorCause {
+#[doc(hidden)]
+pub enum StoreErrorCause {
     Redb(redb::Error),
     Envelope(EnvelopeError),
     Damaged(String),

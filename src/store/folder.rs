@@ -17,7 +17,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use super::direct::DirectFile;
-use crate::descriptors::wait_to_open;
+use highwater_base::descriptors::wait_to_open;
 
 /// Size of a database's write-ahead file in bytes. The database's main file is flushed whenever the write-ahead file is
 /// full. Opening the database replays up to this many bytes.
@@ -151,7 +151,8 @@ impl StorageBackend for Backend {
 
 /// A folder of the file system.
 #[derive(Clone, Debug)]
-pub(crate) struct FsFolder(PathBuf);
+#[doc(hidden)]
+pub struct FsFolder(PathBuf);
 
 impl FsFolder {
     /// Returns a handle to a folder that exists.

@@ -3,10 +3,10 @@
 use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::control::forming::{ClusterId, Founders};
-use crate::metadata::envelope::Schema;
-use crate::metadata::image::DiskId;
-use crate::metadata::image::{Incarnation, RegistrationEpoch};
+use highwater_control::forming::{ClusterId, Founders};
+use highwater_metadata::envelope::Schema;
+use highwater_metadata::image::DiskId;
+use highwater_metadata::image::{Incarnation, RegistrationEpoch};
 
 pub(super) const IDENTITY: Schema = Schema { name: "node identity", kind: 3, schema: 3 };
 

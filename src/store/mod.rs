@@ -50,19 +50,25 @@
 //! Feature level 5 adds listeners, users, ACLs, quotas and node draining. Its rows give a range of Git commits, because
 //! these features were added one by one.
 //!
-//! [`FeatureLevel::GROUPS`]: crate::metadata::image::FeatureLevel::GROUPS
+//! [`FeatureLevel::GROUPS`]: highwater_metadata::image::FeatureLevel::GROUPS
 
 mod db;
-pub(crate) mod direct;
-pub(crate) mod error;
-pub(crate) mod folder;
+#[doc(hidden)]
+pub mod direct;
+#[doc(hidden)]
+pub mod error;
+#[doc(hidden)]
+pub mod folder;
 mod identity;
-pub(crate) mod record;
+#[doc(hidden)]
+pub mod record;
 mod thread;
-pub(crate) mod write_ahead;
+#[doc(hidden)]
+pub mod write_ahead;
 
-#[cfg(test)]
-pub(crate) mod crash_disk;
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub mod crash_disk;
 #[cfg(test)]
 mod tests;
 
@@ -71,7 +77,7 @@ use std::path::{Path, PathBuf};
 pub use self::error::StoreError;
 pub use self::identity::Identity;
 pub use self::thread::{Store, StoreEvent, UnstartedStore, open};
-use crate::metadata::image::Incarnation;
+use highwater_metadata::image::Incarnation;
 use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 
 // The name that released versions have for this type.
@@ -117,9 +123,8 @@ impl StoreConfig {
 /// Begins a write transaction with redb's two-phase commit enabled.
 ///
 /// Otherwise redb would mistake damaged data for an interrupted commit, and silently roll the commit back.
-pub(crate) fn begin_write(
-    database: &redb::Database,
-) -> Result<redb::WriteTransaction, redb::TransactionError> {
+#[doc(hidden)]
+pub fn begin_write(database: &redb::Database) -> Result<redb::WriteTransaction, redb::TransactionError> {
     let mut txn = database.begin_write()?;
     txn.set_two_phase_commit(true);
     Ok(txn)

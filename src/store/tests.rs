@@ -9,9 +9,9 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use super::crash_disk::CrashDisk;
 use super::thread::open_with;
 use super::*;
-use crate::control::{Input, KeepId, Placements};
-use crate::metadata::image::DiskId;
-use crate::metadata::image::Incarnation;
+use highwater_control::{Input, KeepId, Placements};
+use highwater_metadata::image::DiskId;
+use highwater_metadata::image::Incarnation;
 
 const ME: NodeId = NodeId(1);
 const DISK: DiskId = DiskId(9);

@@ -16,10 +16,10 @@ use super::folder::{Folder as _, FsFolder};
 use super::identity::{Identity, cluster_id};
 use super::write_ahead;
 use super::{FILE_NAME, OpenedStore, StoreConfig, file_in};
-use crate::control::forming::Founders;
-use crate::control::{Arrivals, Input, KeepId, Placements};
-use crate::metadata::image::DiskId;
-use crate::metadata::image::Incarnation;
+use highwater_control::forming::Founders;
+use highwater_control::{Arrivals, Input, KeepId, Placements};
+use highwater_metadata::image::DiskId;
+use highwater_metadata::image::Incarnation;
 
 /// Capacity of the work queue of the store's writer thread, in requests.
 ///
@@ -170,7 +170,8 @@ impl Store {
         self.keep_with_arrivals(id, changes, Vec::new());
     }
 
-    pub(crate) fn keep_with_arrivals(&mut self, id: KeepId, changes: Placements, arrivals: Arrivals) {
+    #[doc(hidden)]
+    pub fn keep_with_arrivals(&mut self, id: KeepId, changes: Placements, arrivals: Arrivals) {
         self.send(StoreWrite::Placements { id, changes, arrivals });
     }
 
@@ -291,7 +292,7 @@ impl StoreWriter {
                     Some(_) => "the clean stop: the next start counts as one after a crash",
                     None => "the cluster id: waiting for free space",
                 };
-                tracing::warn!("{}: no space left to record {what}", self.file.display());
+                highwater_base::warn!("{}: no space left to record {what}", self.file.display());
             }
             self.reopen(inbox)?;
             match inbox.recv_timeout(REOPEN_EVERY) {

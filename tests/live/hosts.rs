@@ -177,6 +177,9 @@ fn what_needs_io_uring_says_so() {
         ("glommio", "auto", "glommio needs io_uring, but io_uring is denied"),
         ("glommio", "epoll", "glommio needs io_uring, but `cores.io` is `epoll`"),
     ] {
+        if runtime == "glommio" && cfg!(not(feature = "glommio")) {
+            continue;
+        }
         let home = Home::new("denied").set("cores.runtime", runtime).set("cores.io", io);
         let mut node = spawn_without(&home, "io-uring");
         assert_eq!(node.wait_exit().code(), Some(3));
@@ -205,7 +208,7 @@ fn the_version_names_its_commit_and_feature_level_and_is_in_the_changelog() {
     let level = highwater::metadata::image::FeatureLevel::HIGHEST.0;
     assert_eq!(
         text,
-        format!("highwater {number} (commit {}, feature level {level})\n", env!("BUILD_COMMIT"))
+        format!("highwater {number} (commit {}, feature level {level})\n", highwater::cli::COMMIT)
     );
     assert!(include_str!("../../CHANGELOG.md").contains(&format!("## {number}\n")));
 }

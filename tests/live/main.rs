@@ -55,7 +55,6 @@ mod released;
 mod replication;
 mod restart;
 mod restore;
-mod rust_client;
 mod services;
 mod set_aside;
 mod shards;

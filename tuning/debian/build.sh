@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Packs a built program into a Debian package for this host's architecture, and prints the package's path.
 #
-#   cargo build --locked --profile dist
+#   cargo build --locked --profile dist -p highwater
 #   tuning/debian/build.sh target/dist/highwater [FOLDER]
 #
 # Needs dpkg-dev, but not root. DEBFULLNAME and DEBEMAIL name the maintainer.

@@ -6,11 +6,11 @@ use clap::Args;
 use highwater_shards::reactor::clock;
 use serde_json::json;
 
-use crate::cli::AdminArgs;
-use crate::cli::output::{TextTable, count, printable, refused, show, size};
-use crate::cli::progress::{ProgressLine, step};
-use crate::error::{ExitStatus, Failure};
-use crate::runtime::bucket::{BucketRestoreReport, RestoreProgress};
+use crate::AdminArgs;
+use crate::output::{TextTable, count, printable, refused, show, size};
+use crate::progress::{ProgressLine, step};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::runtime::bucket::{BucketRestoreReport, RestoreProgress};
 
 /// The arguments of `highwater restore bucket`.
 #[derive(Debug, Args)]

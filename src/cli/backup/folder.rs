@@ -18,12 +18,12 @@ use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::cli::output::{count, file_error, refused, show, size};
-use crate::cli::progress::{ProgressLine, step};
-use crate::error::{ExitStatus, Failure};
-use crate::metadata::image::Incarnation;
-use crate::runtime::data_dir::{DataDir, DataDirError, LOCK, OLDER_COPY, PARTITIONS, RESTORED};
-use crate::store::{self, FILE_NAME, StoreConfig, StoreError};
+use crate::output::{count, file_error, refused, show, size};
+use crate::progress::{ProgressLine, step};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_metadata::image::Incarnation;
+use highwater_node::runtime::data_dir::{DataDir, DataDirError, LOCK, OLDER_COPY, PARTITIONS, RESTORED};
+use highwater_store::{self, FILE_NAME, StoreConfig, StoreError};
 
 const MANIFEST: &str = "manifest.json";
 const DATA: &str = "data";
@@ -147,7 +147,7 @@ fn owner(data_dir: &Path, scratch: &Path) -> io::Result<Option<NodeId>> {
         forms: false,
         first_life: Incarnation(0),
     };
-    let node = match store::open(&any) {
+    let node = match highwater_store::open(&any) {
         Ok(found) => found.identity.as_ref().map(|identity| identity.node),
         Err(StoreError::OtherNode { found, .. }) => Some(found),
         Err(error) => {

@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 
 use super::FileArgs;
 use super::folder::{damaged, write_new};
-use crate::cli::output::{count, file_error, printable, refused, show};
-use crate::cli::progress::step;
-use crate::error::Failure;
-use crate::metadata::image::Image;
-use crate::metadata::snapshot;
-use crate::runtime::restore::MetadataRestoreReport;
+use crate::output::{count, file_error, printable, refused, show};
+use crate::progress::step;
+use highwater_base::error::Failure;
+use highwater_metadata::image::Image;
+use highwater_metadata::snapshot;
+use highwater_node::runtime::restore::MetadataRestoreReport;
 
 /// Maximum size of a backup file. The file is sent to the admin port in base64, and must fit in one request.
 const FILE_BYTES_MAX: u64 = 48 << 20;

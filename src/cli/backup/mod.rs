@@ -14,7 +14,7 @@ use highwater_shards::ids::NodeId;
 
 use super::output::refused;
 use super::{AdminArgs, ServeArgs};
-use crate::error::Failure;
+use highwater_base::error::Failure;
 
 pub(super) const HELP: &str = "\
 Examples:

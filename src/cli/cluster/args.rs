@@ -8,8 +8,8 @@ pub use super::balance::{DrainArgs, RebalanceArgs, UndrainArgs};
 pub use super::balancer::BalanceArgs;
 pub use super::rotate::RotateArgs;
 pub use super::upgrade::UpgradeArgs;
-use crate::cli::AdminArgs;
-use crate::cli::values::{host_port, key_and_value};
+use crate::AdminArgs;
+use crate::values::{host_port, key_and_value};
 
 /// The subcommands of `highwater cluster`.
 #[derive(Debug, Subcommand)]
@@ -194,7 +194,7 @@ pub struct DevClusterArgs {
     pub set: Vec<(String, String)>,
 }
 
-pub(in crate::cli) const CLUSTER_HELP: &str = "\
+pub(crate) const CLUSTER_HELP: &str = "\
 Examples:
   highwater cluster status
   highwater cluster status --admin 10.0.0.2:9094 --json
@@ -212,7 +212,7 @@ was removed. A node that lost its disk is not removed but replaced: it comes bac
 directory, and gets its replicas anew.
 ";
 
-pub(in crate::cli) const MEMBERS_HELP: &str = "\
+pub(crate) const MEMBERS_HELP: &str = "\
 Examples:
   highwater members
   highwater members --admin 10.0.0.2:9094 --json

@@ -7,15 +7,15 @@ use clap::Args;
 use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
-use crate::cli::AdminArgs;
-use crate::cli::cores::{self, CoreLayout};
-use crate::cli::moves::{self, MoveLimitArgs, PartitionMove, layout, noting_level, summary};
-use crate::cli::output::{TextTable, count, list, print, printable, refused, show, size};
-use crate::cli::planning::LayoutPlan;
-use crate::cli::progress::{ProgressLine, step};
-use crate::control::balancing::{BalancePlan, Goal, NodeTotals};
-use crate::error::Failure;
-use crate::runtime::layout::{ClusterLayout, NodeLayout, PartitionLayout};
+use crate::AdminArgs;
+use crate::cores::{self, CoreLayout};
+use crate::moves::{self, MoveLimitArgs, PartitionMove, layout, noting_level, summary};
+use crate::output::{TextTable, count, list, print, printable, refused, show, size};
+use crate::planning::LayoutPlan;
+use crate::progress::{ProgressLine, step};
+use highwater_base::error::Failure;
+use highwater_control::balancing::{BalancePlan, Goal, NodeTotals};
+use highwater_node::runtime::admin::layout::{ClusterLayout, NodeLayout, PartitionLayout};
 
 /// Maximum number of partitions listed in a plan's text output. The JSON output lists all of them.
 const SHOWN_MAX: usize = 20;

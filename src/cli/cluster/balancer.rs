@@ -5,12 +5,12 @@ use std::io::Write;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::cli::AdminArgs;
-use crate::cli::admin::report;
-use crate::cli::moves::noting_level;
-use crate::cli::output::{TextTable, list, printable, refused, show, size};
-use crate::control::balancing::BalancerStatus;
-use crate::error::Failure;
+use crate::AdminArgs;
+use crate::admin::report;
+use crate::moves::noting_level;
+use crate::output::{TextTable, list, printable, refused, show, size};
+use highwater_base::error::Failure;
+use highwater_control::balancing::BalancerStatus;
 
 /// The arguments of `highwater cluster balance`.
 #[derive(Debug, Args)]

@@ -9,12 +9,12 @@ use highwater_shards::ids::NodeId;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::AdminArgs;
-use crate::cli::moves::summary;
-use crate::cli::output::{TextTable, count, or_dash, show};
-use crate::cli::progress::ProgressLine;
-use crate::cli::supervisor_command::{FollowerLagTotals, SupervisorCommand};
-use crate::error::Failure;
+use crate::AdminArgs;
+use crate::moves::summary;
+use crate::output::{TextTable, count, or_dash, show};
+use crate::progress::ProgressLine;
+use crate::supervisor_command::{FollowerLagTotals, SupervisorCommand};
+use highwater_base::error::Failure;
 
 /// The period over which acknowledgement latency is measured.
 const WINDOW: Duration = Duration::from_secs(1);

@@ -9,12 +9,12 @@ use serde::Deserialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::cli::admin::{AdminApi, AdminHttpClient, change, report};
-use crate::cli::output::{Align, TextTable, pretty, print, printable};
-use crate::cli::progress::warn_of_stray_characters;
-use crate::cli::{AdminArgs, KeysCommand, MembersArgs, MembersCommand};
-use crate::config::Secret;
-use crate::error::{ExitStatus, Failure};
+use crate::admin::{AdminApi, AdminHttpClient, change, report};
+use crate::output::{Align, TextTable, pretty, print, printable};
+use crate::progress::warn_of_stray_characters;
+use crate::{AdminArgs, KeysCommand, MembersArgs, MembersCommand};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::config::Secret;
 
 impl MembersArgs {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
@@ -152,8 +152,8 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::cli::admin::AdminResponse;
-    use crate::cli::{InstallArgs, KeyArgs};
+    use crate::admin::AdminResponse;
+    use crate::{InstallArgs, KeyArgs};
 
     /// A node that answers every request with `answer`, and records the requests.
     struct Node {

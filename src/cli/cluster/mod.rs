@@ -22,11 +22,11 @@ use std::io::Write;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::cli::admin::{AdminApi, AdminHttpClient, change, report};
-use crate::cli::output::{count, pretty, print, printable};
-use crate::cli::{AdminArgs, ClusterCommand, damage, set_aside};
-use crate::error::Failure;
-use crate::runtime::mismatches::Mismatch;
+use crate::admin::{AdminApi, AdminHttpClient, change, report};
+use crate::output::{count, pretty, print, printable};
+use crate::{AdminArgs, ClusterCommand, damage, set_aside};
+use highwater_base::error::Failure;
+use highwater_node::runtime::mismatches::Mismatch;
 use status::ClusterStatus;
 
 impl ClusterCommand {
@@ -46,7 +46,7 @@ impl ClusterCommand {
             Self::Wait(admin) => wait::run(admin, out),
             Self::RotateSecret(args) => args.run(out),
             Self::Lag(admin) => lag::run(admin, out),
-            Self::Disk(admin) => crate::cli::top::disk(admin, out),
+            Self::Disk(admin) => crate::top::disk(admin, out),
             Self::Join(args) => {
                 let done = change(node, "/cluster/join", &json!({ "through": args.through }))?;
                 report(out, &args.admin, &done)

@@ -7,18 +7,18 @@ use serde_json::json;
 
 use super::balance::{drain, evacuate};
 use super::{fetch_status, get_if_available};
-use crate::cli::admin::{AdminApi, AdminHttpClient, POLL_INTERVAL, change, report};
-use crate::cli::moves::MoveLimitArgs;
-use crate::cli::output::{printable, refused};
-use crate::cli::planning::LayoutPlan;
-use crate::cli::progress::step;
-use crate::cli::{RemoveArgs, damage};
-use crate::control::balancing::{Blocker, Goal};
-use crate::control::membership::only_holder;
-use crate::error::{ExitStatus, Failure};
-use crate::metadata::slots::is_internal;
-use crate::runtime::damage::DamageFinding;
-use crate::runtime::layout::{ClusterLayout, PartitionLayout};
+use crate::admin::{AdminApi, AdminHttpClient, POLL_INTERVAL, change, report};
+use crate::moves::MoveLimitArgs;
+use crate::output::{printable, refused};
+use crate::planning::LayoutPlan;
+use crate::progress::step;
+use crate::{RemoveArgs, damage};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_control::balancing::{Blocker, Goal};
+use highwater_control::membership::only_holder;
+use highwater_metadata::slots::is_internal;
+use highwater_node::runtime::admin::damage::DamageFinding;
+use highwater_node::runtime::admin::layout::{ClusterLayout, PartitionLayout};
 
 pub(super) fn run(node: &mut dyn AdminApi, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (admin, id) = (&args.admin, NodeId(args.node));

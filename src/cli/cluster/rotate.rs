@@ -8,14 +8,14 @@ use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 
 use super::members::secret_text;
-use crate::cli::AdminArgs;
-use crate::cli::admin::report;
-use crate::cli::output::{count, refused};
-use crate::cli::progress::step;
-use crate::cli::rotation::{RotationStep, SecretFingerprint, fingerprint};
-use crate::cli::supervisor_command::SupervisorCommand;
-use crate::entropy::entropy;
-use crate::error::Failure;
+use crate::AdminArgs;
+use crate::admin::report;
+use crate::output::{count, refused};
+use crate::progress::step;
+use crate::rotation::{RotationStep, SecretFingerprint, fingerprint};
+use crate::supervisor_command::SupervisorCommand;
+use highwater_base::entropy::entropy;
+use highwater_base::error::Failure;
 
 /// Maximum number of random secrets to try. Each secret determines a gossip key id, and nodes refuse a new secret whose
 /// id collides with the old secret's. The chance of a collision is 1 in 256.

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use highwater_shards::ids::NodeId;
 use serde::Deserialize;
 
-use crate::cli::output::{Align, TextTable, count, list, or_dash, printable};
-use crate::control::forming::OtherCluster;
-use crate::control::membership::Obstacle;
-use crate::control::outages::Outage;
+use crate::output::{Align, TextTable, count, list, or_dash, printable};
+use highwater_control::forming::OtherCluster;
+use highwater_control::membership::Obstacle;
+use highwater_control::outages::Outage;
 
 /// A member is shown as silent once the metadata leader has not heard from it for this many ms.
 const SILENT_MS: u64 = 3_000;

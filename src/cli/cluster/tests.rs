@@ -6,11 +6,11 @@ use std::time::Duration;
 use highwater_shards::repair::RepairState;
 
 use super::*;
-use crate::cli::admin::AdminResponse;
-use crate::cli::{JoinArgs, RemoveArgs, TransferArgs};
-use crate::error::ExitStatus;
-use crate::runtime::damage::DamageSurvey;
-use crate::runtime::damage::tests::{damaged, survey, whole};
+use crate::admin::AdminResponse;
+use crate::{JoinArgs, RemoveArgs, TransferArgs};
+use highwater_base::error::ExitStatus;
+use highwater_node::runtime::admin::damage::DamageSurvey;
+use highwater_node::runtime::admin::damage::samples::{damaged, survey, whole};
 
 struct Script {
     answers: VecDeque<(&'static str, AdminResponse)>,

@@ -9,11 +9,11 @@ use serde_json::json;
 
 use super::status::ClusterStatus;
 use super::wait::{SUPERVISOR_COMMANDS_LEVEL, wait_until_healthy};
-use crate::cli::output::{count, refused, show};
-use crate::cli::progress::step;
-use crate::cli::supervisor_command::SupervisorCommand;
-use crate::cli::{AdminArgs, moves};
-use crate::error::{ExitStatus, Failure};
+use crate::output::{count, refused, show};
+use crate::progress::step;
+use crate::supervisor_command::SupervisorCommand;
+use crate::{AdminArgs, moves};
+use highwater_base::error::{ExitStatus, Failure};
 
 /// The arguments of `highwater cluster upgrade`.
 #[derive(Debug, Args)]

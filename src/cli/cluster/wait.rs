@@ -3,16 +3,16 @@
 use std::io::Write;
 
 use super::status::{BrokerRow, ClusterStatus};
-use crate::cli::admin::{self, AdminApi as _, report};
-use crate::cli::output::{count, printable, refused};
-use crate::cli::progress::ProgressLine;
-use crate::cli::{AdminArgs, damage, moves, set_aside, topic};
-use crate::client::BlockingClient;
-use crate::config::HostPort;
-use crate::error::{ExitStatus, Failure};
-use crate::runtime::damage::{NoReportReason, RepairAdvice};
-use crate::runtime::mismatches::{Mismatch, MismatchKind};
-use crate::runtime::set_aside::SetAsideInventory;
+use crate::admin::{self, AdminApi as _, report};
+use crate::output::{count, printable, refused};
+use crate::progress::ProgressLine;
+use crate::{AdminArgs, damage, moves, set_aside, topic};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::client::BlockingClient;
+use highwater_node::config::HostPort;
+use highwater_node::runtime::admin::damage::{NoReportReason, RepairAdvice};
+use highwater_node::runtime::admin::set_aside::SetAsideInventory;
+use highwater_node::runtime::mismatches::{Mismatch, MismatchKind};
 
 /// The lowest feature level at which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
 pub(super) const SUPERVISOR_COMMANDS_LEVEL: u16 = 5;

@@ -8,15 +8,15 @@ use highwater_shards::repair::DAMAGED_LISTED_MAX;
 use serde_json::{Value, json};
 
 use super::{ProgressTimeout, advice, fetch_damage};
-use crate::cli::AdminArgs;
-use crate::cli::admin::{AdminApi, AdminHttpClient};
-use crate::cli::output::{TextTable, count, printable, refused, show};
-use crate::cli::progress::{ProgressLine, step};
-use crate::cli::values::{TopicOrPartition, target};
-use crate::error::{ExitStatus, Failure};
-use crate::runtime::damage::{DamageFinding, DamageSurvey, RepairAdvice};
+use crate::AdminArgs;
+use crate::admin::{AdminApi, AdminHttpClient};
+use crate::output::{TextTable, count, printable, refused, show};
+use crate::progress::{ProgressLine, step};
+use crate::values::{TopicOrPartition, target};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::runtime::admin::damage::{DamageFinding, DamageSurvey, RepairAdvice};
 
-pub(in crate::cli) const HELP: &str = "\
+pub(crate) const HELP: &str = "\
 Examples:
   highwater partition accept-loss orders:3          shows what would be given up
   highwater partition accept-loss orders:3 --yes
@@ -45,15 +45,15 @@ pub struct AcceptLossArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    pub(in crate::cli) admin: AdminArgs,
+    pub(crate) admin: AdminArgs,
 }
 
 impl AcceptLossArgs {
-    pub(in crate::cli) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         self.run_with(&mut AdminHttpClient::new(&self.admin)?, out)
     }
 
-    pub(in crate::cli) fn target(&self) -> Result<Option<TopicOrPartition>, Failure> {
+    pub(crate) fn target(&self) -> Result<Option<TopicOrPartition>, Failure> {
         match (self.target.clone(), self.partition) {
             (Some(TopicOrPartition { partition: Some(_), .. }), Some(_)) => Err(Failure::new(
                 ExitStatus::Usage,

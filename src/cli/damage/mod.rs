@@ -11,8 +11,8 @@ use highwater_shards::ids::NodeId;
 
 use super::admin::AdminApi;
 use super::output::{TextTable, printable};
-use crate::error::Failure;
-use crate::runtime::damage::{
+use highwater_base::error::Failure;
+use highwater_node::runtime::admin::damage::{
     DamageFinding, DamageSurvey, NoReportReason, RepairAdvice, RepairStateJson, nodes,
 };
 

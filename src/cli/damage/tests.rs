@@ -7,10 +7,10 @@ use highwater_shards::repair::RepairState::{Unrepairable, Waiting};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::cli::admin::AdminResponse;
-use crate::cli::{Cli, Command, LogCommand, PartitionCommand};
-use crate::error::ExitStatus;
-use crate::runtime::damage::tests::{damaged, survey, whole};
+use crate::admin::AdminResponse;
+use crate::{Cli, Command, LogCommand, PartitionCommand};
+use highwater_base::error::ExitStatus;
+use highwater_node::runtime::admin::damage::samples::{damaged, survey, whole};
 
 /// Answers each request with the next survey, and repeats the last one.
 struct Script {
@@ -57,7 +57,9 @@ fn lost() -> DamageSurvey {
     survey([damaged(Unrepairable), damaged(Waiting), damaged(Waiting)])
 }
 
-fn with_node_2(change: impl FnOnce(&mut crate::runtime::damage::RepairTotals)) -> DamageSurvey {
+fn with_node_2(
+    change: impl FnOnce(&mut highwater_node::runtime::admin::damage::RepairTotals),
+) -> DamageSurvey {
     let mut survey = all_whole();
     change(survey.nodes.get_mut(&NodeId(2)).unwrap());
     survey

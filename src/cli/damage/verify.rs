@@ -8,16 +8,16 @@ use highwater_shards::ids::NodeId;
 use serde_json::json;
 
 use super::{ProgressTimeout, fetch_damage, render, silence};
-use crate::cli::AdminArgs;
-use crate::cli::admin::{AdminApi, AdminHttpClient};
-use crate::cli::output::{count, refused, show, size};
-use crate::cli::progress::ProgressLine;
-use crate::error::{ExitStatus, Failure};
-use crate::runtime::damage::{
+use crate::AdminArgs;
+use crate::admin::{AdminApi, AdminHttpClient};
+use crate::output::{count, refused, show, size};
+use crate::progress::ProgressLine;
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::runtime::admin::damage::{
     DamageFinding, DamageSurvey, NoReportReason, RepairAdvice, RepairTotals, nodes,
 };
 
-pub(in crate::cli) const HELP: &str = "\
+pub(crate) const HELP: &str = "\
 Examples:
   highwater log verify
   highwater log verify --node 2 --no-wait
@@ -50,7 +50,7 @@ struct NodeCheck {
 type NodeChecks = BTreeMap<NodeId, NodeCheck>;
 
 impl VerifyArgs {
-    pub(in crate::cli) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+    pub(crate) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         self.run_with(&mut AdminHttpClient::new(&self.admin)?, out)
     }
 

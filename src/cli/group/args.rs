@@ -2,9 +2,9 @@
 
 use clap::{Args, Subcommand};
 
-use crate::cli::NodeArgs;
-pub use crate::cli::values::OffsetSpec;
-use crate::cli::values::{TopicOrPartition, key_and_value, position, target};
+use crate::NodeArgs;
+pub use crate::values::OffsetSpec;
+use crate::values::{TopicOrPartition, key_and_value, position, target};
 
 // The name that released versions have for this type.
 #[doc(hidden)]

@@ -17,23 +17,23 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use self::args::{GroupArgs, GroupCommand, OffsetSpec, ResetArgs};
-use crate::cli::NodeArgs;
-use crate::cli::connect::KafkaConnection;
-use crate::cli::output::{
+use crate::NodeArgs;
+use crate::connect::KafkaConnection;
+use crate::output::{
     Align, CommandResults, TextTable, check_code, count, error_message, or_dash, pretty, print, printable,
 };
-use crate::cli::progress::step;
-use crate::cli::topic::{LeaderAddress, ask_offsets, metadata, name_of, offsets, offsets_at};
-use crate::error::{ExitStatus, Failure};
-use crate::groups::subscription::Assignment;
-use crate::kafka::messages::cluster::DescribeClusterRequest;
-use crate::kafka::messages::consumer_describe::{self, ConsumerGroupDescribeRequest};
-use crate::kafka::messages::coordinator::FindCoordinatorRequest;
-use crate::kafka::messages::groups::{
+use crate::progress::step;
+use crate::topic::{LeaderAddress, ask_offsets, metadata, name_of, offsets, offsets_at};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_groups::subscription::Assignment;
+use highwater_kafka::messages::cluster::DescribeClusterRequest;
+use highwater_kafka::messages::consumer_describe::{self, ConsumerGroupDescribeRequest};
+use highwater_kafka::messages::coordinator::FindCoordinatorRequest;
+use highwater_kafka::messages::groups::{
     DeleteGroupsRequest, DescribeGroupsRequest, DescribedGroupMember, ListGroupsRequest, ListedGroup,
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
 };
-use crate::kafka::messages::metadata::MetadataResponse;
+use highwater_kafka::messages::metadata::MetadataResponse;
 
 /// A topic name and a partition index.
 type TopicAndIndex = (String, i32);

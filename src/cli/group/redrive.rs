@@ -13,14 +13,14 @@ use serde_json::json;
 
 use super::args::RedriveArgs;
 use super::{AttemptError, TopicAndIndex, commit, committed, coordinator, refused, retry};
-use crate::api::Read;
-use crate::cli::NodeArgs;
-use crate::cli::output::{count, pretty, print, printable};
-use crate::cli::topic::{LeaderRouter, ask_offsets, metadata, offsets};
-use crate::cli::values::TopicOrPartition;
-use crate::error::{ExitStatus, Failure};
-use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use crate::metadata::group_config::DEAD_LETTERS;
+use crate::NodeArgs;
+use crate::output::{count, pretty, print, printable};
+use crate::topic::{LeaderRouter, ask_offsets, metadata, offsets};
+use crate::values::TopicOrPartition;
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use highwater_metadata::group_config::DEAD_LETTERS;
+use highwater_node::api::Read;
 
 const OFFSETS_AT_ONCE: usize = 1000;
 

@@ -6,10 +6,10 @@ use std::io::Write;
 use serde_json::json;
 
 use super::args::SettingsArgs;
-use crate::cli::connect::KafkaConnection;
-use crate::cli::output::{TextTable, check_code, pretty, print, printable};
-use crate::error::{ExitStatus, Failure};
-use crate::kafka::messages::cluster::{
+use crate::connect::KafkaConnection;
+use crate::output::{TextTable, check_code, pretty, print, printable};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_kafka::messages::cluster::{
     AlterConfigsResource, AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
     IncrementalAlterConfigsRequest,
 };

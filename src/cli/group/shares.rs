@@ -7,14 +7,14 @@ use highwater_shards::reactor::clock;
 use serde_json::{Value, json};
 
 use super::{TopicAndIndex, refused};
-use crate::cli::connect::KafkaConnection;
-use crate::cli::output::{Align, TextTable, count, or_dash, printable};
-use crate::error::Failure;
-use crate::kafka::messages::shares::{
+use crate::connect::KafkaConnection;
+use crate::output::{Align, TextTable, count, or_dash, printable};
+use highwater_base::error::Failure;
+use highwater_kafka::messages::shares::{
     AlterShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
     DescribedGroup, PartitionStart, ShareGroupDescribeRequest, TopicStarts,
 };
-use crate::runtime::queues::QueueSummary;
+use highwater_node::runtime::admin::queues::QueueSummary;
 
 /// Returns `None` for any other group, and from a node that has no share groups.
 pub(super) fn find(client: &mut KafkaConnection, name: &str) -> Option<DescribedGroup> {

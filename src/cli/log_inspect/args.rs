@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::cli::damage::verify;
-use crate::cli::set_aside::{self, SetAsideCommand};
+use crate::damage::verify;
+use crate::set_aside::{self, SetAsideCommand};
 
 /// The subcommands of `highwater log`.
 #[derive(Debug, Subcommand)]

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::file::InspectedFile;
 use super::report::{FindingSeverity, InspectionReport};
 use super::{SegmentExpectations, shard_of};
-use crate::error::Failure;
+use highwater_base::error::Failure;
 
 pub fn inspect(
     path: &Path,

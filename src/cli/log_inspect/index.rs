@@ -10,7 +10,7 @@ use serde_json::json;
 use super::file::InspectedFile;
 use super::report::{FindingSeverity, InspectionReport};
 use super::{INDEX_BIT, segment_of};
-use crate::error::Failure;
+use highwater_base::error::Failure;
 
 pub fn inspect(path: &Path, report: &mut InspectionReport<'_>) -> Result<(), Failure> {
     let bytes = match InspectedFile::whole(path) {

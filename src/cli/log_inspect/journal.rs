@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::SegmentExpectations;
 use super::file::InspectedFile;
 use super::report::{FindingSeverity, InspectionReport, ReportFields, batch_fields};
-use crate::error::Failure;
+use highwater_base::error::Failure;
 
 struct InspectedJournalFile<'a> {
     path: &'a Path,

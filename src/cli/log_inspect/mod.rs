@@ -28,11 +28,11 @@ use highwater_shards::log::inspect::JOURNAL_MAGIC;
 use highwater_shards::log::segment::format::{SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentHeader};
 use highwater_shards::log::segment::index::{INDEX_MAGIC, parse_index_header};
 
-use crate::cli::output::file_error;
-use crate::cli::{InspectArgs, LogCommand};
-use crate::error::{ExitStatus, Failure};
-use crate::runtime::set_aside::{self, INDEX_BIT};
+use crate::output::file_error;
+use crate::{InspectArgs, LogCommand};
 use file::InspectedFile;
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::runtime::admin::set_aside::{self, INDEX_BIT};
 use report::{FindingSeverity, InspectionReport};
 
 /// Maximum number of folder levels searched below the given path. Three is enough to reach every file from the parent

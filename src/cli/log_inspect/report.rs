@@ -7,8 +7,8 @@ use std::path::Path;
 use highwater_shards::batch::{BatchHeader, Compression};
 use serde_json::{Map, Value, json};
 
-use crate::cli::output::environment;
-use crate::error::{ExitStatus, Failure};
+use crate::output::environment;
+use highwater_base::error::{ExitStatus, Failure};
 
 /// The severity of a problem or observation that the inspection reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

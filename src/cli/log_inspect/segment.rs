@@ -11,7 +11,7 @@ use serde_json::json;
 use super::file::InspectedFile;
 use super::report::{FindingSeverity, InspectionReport, batch_fields};
 use super::{INDEX_BIT, SegmentExpectations, is_aside, is_in_aside_folder, segment_of};
-use crate::error::Failure;
+use highwater_base::error::Failure;
 
 /// Size in bytes of one read from the file. A larger batch is read whole.
 const READ_BYTES: u64 = 4 << 20;

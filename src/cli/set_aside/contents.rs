@@ -9,9 +9,9 @@ use highwater_shards::transaction::marker::TxnMarker;
 use super::files::{
     BatchOrDamage, EpochAndOffset, NodeFolder, SetAsideBatch, SetAsideReader, SetAsideSegment,
 };
-use crate::cli::admin::AdminApi;
-use crate::cli::progress::ProgressLine;
-use crate::error::Failure;
+use crate::admin::AdminApi;
+use crate::progress::ProgressLine;
+use highwater_base::error::Failure;
 
 #[derive(Default)]
 pub(super) struct SetAsideContents<'a> {

@@ -13,14 +13,14 @@ use super::chosen;
 use super::contents::SetAsideContents;
 use super::files::{BatchOrDamage, NodeFolder, SetAsideBatch, SetAsideReader};
 use super::sink::{ExportSink, RecordOrigin, TopicSink};
-use crate::cli::admin::{AdminApi, AdminHttpClient};
-use crate::cli::output::{count, printable, refused, show};
-use crate::cli::progress::ProgressLine;
-use crate::cli::values::{TopicOrPartition, target};
-use crate::cli::{AdminArgs, NodeArgs};
-use crate::error::{ExitStatus, Failure};
-use crate::runtime::set_aside::SetAsideFolder;
-use crate::text::command;
+use crate::admin::{AdminApi, AdminHttpClient};
+use crate::output::{count, printable, refused, show};
+use crate::progress::ProgressLine;
+use crate::values::{TopicOrPartition, target};
+use crate::{AdminArgs, NodeArgs};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_base::text::command;
+use highwater_node::runtime::admin::set_aside::SetAsideFolder;
 
 pub(super) const HELP: &str = "\
 Keys, values, headers, timestamps and the order of each partition are kept. Each record gets one more header,

@@ -14,10 +14,12 @@ use highwater_shards::log::segment::scan::{BadFrame, FIRST_FRAME, FrameCheckLeve
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::cli::admin::AdminApi;
-use crate::cli::output::refused;
-use crate::error::Failure;
-use crate::runtime::set_aside::{INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, partition_of};
+use crate::admin::AdminApi;
+use crate::output::refused;
+use highwater_base::error::Failure;
+use highwater_node::runtime::admin::set_aside::{
+    INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, partition_of,
+};
 
 /// The most files that one request deletes.
 const REMOVED_MAX: usize = 64;

@@ -7,17 +7,17 @@ use highwater_shards::batch::{BatchProducer, BatchWriter, Compression, Record};
 use highwater_shards::ids::Sequence;
 use highwater_shards::reactor::clock::wall_ms;
 
-use crate::cli::NodeArgs;
-use crate::cli::connect::KafkaConnection;
-use crate::cli::output::{check_code, printable, refused};
-use crate::cli::progress::ProgressLine;
-use crate::cli::topic::{EARLIEST, LATEST, LeaderRouter, RESOURCE_TOPIC, new_producer};
-use crate::cli::values::TopicOrPartition;
-use crate::error::Failure;
-use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
-use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use crate::runtime::set_aside::SetAsideFolder;
+use crate::NodeArgs;
+use crate::connect::KafkaConnection;
+use crate::output::{check_code, printable, refused};
+use crate::progress::ProgressLine;
+use crate::topic::{EARLIEST, LATEST, LeaderRouter, RESOURCE_TOPIC, new_producer};
+use crate::values::TopicOrPartition;
+use highwater_base::error::Failure;
+use highwater_kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
+use highwater_kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use highwater_kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use highwater_node::runtime::admin::set_aside::SetAsideFolder;
 
 /// Its value is `TOPIC_ID:PARTITION:LEADER_EPOCH:OFFSET:BATCH_CRC`.
 const ORIGIN: &[u8] = b"__set_aside.origin";

@@ -21,10 +21,12 @@ use serde_json::{Value, json};
 
 use super::export::{ExportArgs, ExportSummary};
 use super::sink::{ExportSink, RecordOrigin};
-use crate::cli::admin::{AdminApi, AdminResponse};
-use crate::cli::output::refused;
-use crate::error::{ExitStatus, Failure};
-use crate::runtime::set_aside::{INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, folder_of};
+use crate::admin::{AdminApi, AdminResponse};
+use crate::output::refused;
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::runtime::admin::set_aside::{
+    INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, folder_of,
+};
 
 const PARTITION: PartitionId = PartitionId { topic: TopicId(7), index: PartitionIndex(2) };
 

@@ -6,16 +6,16 @@ use clap::{ArgGroup, Args};
 use serde_json::json;
 
 use super::RESOURCE_TOPIC;
-use crate::cli::NodeArgs;
-use crate::cli::connect::KafkaConnection;
-use crate::cli::output::{CommandResults, printable, refused};
-use crate::cli::values::key_and_value;
-use crate::error::Failure;
-use crate::kafka::messages::admin::{CreatePartitionsRequest, CreatePartitionsTopic};
-use crate::kafka::messages::cluster::{
+use crate::NodeArgs;
+use crate::connect::KafkaConnection;
+use crate::output::{CommandResults, printable, refused};
+use crate::values::key_and_value;
+use highwater_base::error::Failure;
+use highwater_kafka::messages::admin::{CreatePartitionsRequest, CreatePartitionsTopic};
+use highwater_kafka::messages::cluster::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
-use crate::metadata::topic_config;
+use highwater_metadata::topic_config;
 
 /// The `config_operation` in IncrementalAlterConfigs that sets a key's value.
 const SET: i8 = 0;

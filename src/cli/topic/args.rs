@@ -5,8 +5,8 @@ use clap::{Args, Subcommand};
 pub use super::alter::{AddPartitionsArgs, AlterArgs};
 pub use super::consume::ConsumeArgs;
 pub use super::produce::ProduceArgs;
-use crate::cli::NodeArgs;
-use crate::cli::values::{DeleteBefore, TopicOrPartition, before, key_and_value, target};
+use crate::NodeArgs;
+use crate::values::{DeleteBefore, TopicOrPartition, before, key_and_value, target};
 
 /// The subcommands of `highwater topic`.
 #[derive(Debug, Subcommand)]
@@ -110,7 +110,7 @@ pub struct DeleteRecordsArgs {
     pub node: NodeArgs,
 }
 
-pub(in crate::cli) const TOPIC_HELP: &str = "\
+pub(crate) const TOPIC_HELP: &str = "\
 Examples:
   highwater topic create orders --partitions 8 --replication-factor 3
   highwater topic create audit --config max.message.bytes=1048576 --if-not-exists

@@ -10,16 +10,16 @@ use highwater_shards::ids::Offset;
 use super::format::{JsonRecord, Template};
 use super::router::LeaderRouter;
 use super::{EARLIEST, LATEST};
-use crate::api::{Records, fetched};
-use crate::cli::NodeArgs;
-use crate::cli::connect::KafkaConnection;
-use crate::cli::output::{refused, write};
-use crate::cli::progress::step;
-use crate::cli::values::{OffsetSpec, TopicOrPartition, position, target};
-use crate::error::{ExitStatus, Failure};
-use crate::kafka::errors::ErrorCode;
-use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
-use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use crate::NodeArgs;
+use crate::connect::KafkaConnection;
+use crate::output::{refused, write};
+use crate::progress::step;
+use crate::values::{OffsetSpec, TopicOrPartition, position, target};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_kafka::errors::ErrorCode;
+use highwater_kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
+use highwater_kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use highwater_node::api::{Records, fetched};
 
 /// Total long-poll time for one round of fetches when there are no new records. The leaders are polled in turn, and
 /// each gets an equal share of this time.

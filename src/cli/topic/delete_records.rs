@@ -6,14 +6,14 @@ use std::io::{Read, Write};
 use serde_json::json;
 
 use super::{LeaderAddress, ListOffsetsFn, leaders, metadata, name_of, offsets};
-use crate::cli::output::{CommandResults, error_message, printable};
-use crate::cli::{DeleteBefore, DeleteRecordsArgs};
-use crate::client::BlockingClient;
-use crate::error::Failure;
-use crate::kafka::messages::metadata::MetadataResponse;
-use crate::kafka::messages::offsets::{
+use crate::output::{CommandResults, error_message, printable};
+use crate::{DeleteBefore, DeleteRecordsArgs};
+use highwater_base::error::Failure;
+use highwater_kafka::messages::metadata::MetadataResponse;
+use highwater_kafka::messages::offsets::{
     DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic,
 };
+use highwater_node::client::BlockingClient;
 
 /// Offset in DeleteRecords that stands for the high watermark.
 const HIGH_WATERMARK: i64 = -1;

@@ -6,8 +6,8 @@ use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::api::Read;
-use crate::cli::output::printable;
+use crate::output::printable;
+use highwater_node::api::Read;
 
 /// A record as one line of JSON. The partition and the offset are ignored when the line is read as input.
 #[derive(Debug, Default, Serialize, Deserialize)]

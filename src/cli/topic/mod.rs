@@ -20,33 +20,33 @@ use std::io::{Read, Write};
 use highwater_shards::ids::TopicId;
 use serde_json::{Value, json};
 
-pub(in crate::cli) use self::produce::new_producer;
-pub(in crate::cli) use self::router::LeaderRouter;
-use crate::cli::connect::KafkaConnection;
-use crate::cli::output::{self, Align, CommandResults, TextTable, count, or_dash, pretty, print, printable};
-use crate::cli::{CreateArgs, DeleteArgs, DescribeArgs, NodeArgs, TopicCommand};
-use crate::client::BlockingClient;
-use crate::error::Failure;
-use crate::kafka::messages::admin::{
+pub(crate) use self::produce::new_producer;
+pub(crate) use self::router::LeaderRouter;
+use crate::connect::KafkaConnection;
+use crate::output::{self, Align, CommandResults, TextTable, count, or_dash, pretty, print, printable};
+use crate::{CreateArgs, DeleteArgs, DescribeArgs, NodeArgs, TopicCommand};
+use highwater_base::error::Failure;
+use highwater_kafka::messages::admin::{
     CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteTopicState, DeleteTopicsRequest,
 };
-use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
-use crate::kafka::messages::metadata::{
+use highwater_kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
+use highwater_kafka::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
 };
-use crate::kafka::messages::offsets::{
+use highwater_kafka::messages::offsets::{
     DeleteRecordsRequest, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
 };
+use highwater_node::client::BlockingClient;
 
 const TOPIC_EXISTS: i16 = 36;
 const UNKNOWN_TOPIC: i16 = 3;
 /// Value of `resource_type` in DescribeConfigs that stands for a topic.
-pub(in crate::cli) const RESOURCE_TOPIC: i8 = 2;
+pub(crate) const RESOURCE_TOPIC: i8 = 2;
 /// Value of `config_source` for a topic-level override.
 const SOURCE_TOPIC: i8 = 1;
 /// The special ListOffsets timestamp that requests a partition's first offset. [`LATEST`] requests the high watermark.
-pub(in crate::cli) const EARLIEST: i64 = -2;
-pub(in crate::cli) const LATEST: i64 = -1;
+pub(crate) const EARLIEST: i64 = -2;
+pub(crate) const LATEST: i64 = -1;
 
 impl TopicCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
@@ -150,7 +150,7 @@ fn delete<S: Read + Write>(
 }
 
 /// Fetches the metadata of the named topics, or of all topics, without creating any.
-pub(in crate::cli) fn metadata<S: Read + Write>(
+pub(crate) fn metadata<S: Read + Write>(
     client: &mut BlockingClient<S>,
     names: Option<&[String]>,
 ) -> Result<MetadataResponse, Failure> {
@@ -208,13 +208,13 @@ pub(crate) struct LeaderAddress {
 }
 
 impl LeaderAddress {
-    pub(in crate::cli) fn new(id: i32, host: &str, port: i32) -> Self {
+    pub(crate) fn new(id: i32, host: &str, port: i32) -> Self {
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         Self { id, address }
     }
 
     /// Connects to this leader's address, using the connection settings in `node`.
-    pub(in crate::cli) fn connect(&self, node: &NodeArgs) -> Result<KafkaConnection, Failure> {
+    pub(crate) fn connect(&self, node: &NodeArgs) -> Result<KafkaConnection, Failure> {
         node.connect_to(&self.address).map_err(|failure| {
             let why = format!(
                 "{}; node {} advertises this address (`cluster.client_addr_advertised`)",
@@ -226,14 +226,14 @@ impl LeaderAddress {
 }
 
 /// Maps `(topic, partition index)` to `(first offset, high watermark)`. An offset is `None` if it is unknown.
-pub(in crate::cli) type OffsetBounds = BTreeMap<(String, i32), (Option<i64>, Option<i64>)>;
+pub(crate) type OffsetBounds = BTreeMap<(String, i32), (Option<i64>, Option<i64>)>;
 
 /// Sends a ListOffsets request to one leader.
-pub(in crate::cli) type ListOffsetsFn<'a> =
+pub(crate) type ListOffsetsFn<'a> =
     &'a mut dyn FnMut(&LeaderAddress, &ListOffsetsRequest) -> Result<ListOffsetsResponse, Failure>;
 
 /// Returns a function that connects to a given leader and sends it a ListOffsets request.
-pub(in crate::cli) fn ask_offsets(
+pub(crate) fn ask_offsets(
     node: &NodeArgs,
 ) -> impl FnMut(&LeaderAddress, &ListOffsetsRequest) -> Result<ListOffsetsResponse, Failure> {
     move |leader, request| leader.connect(node)?.call(1, request)
@@ -262,13 +262,13 @@ fn describe<S: Read + Write>(
 }
 
 /// Returns every broker in `metadata` as a potential partition leader.
-pub(in crate::cli) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = LeaderAddress> {
+pub(crate) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = LeaderAddress> {
     metadata.brokers.iter().map(|broker| LeaderAddress::new(broker.node_id, &broker.host, broker.port))
 }
 
 /// Requests each partition's offsets from its leader. Partitions whose leader does not respond are omitted, so that the
 /// caller can still print the other partitions.
-pub(in crate::cli) fn offsets(metadata: &MetadataResponse, ask: ListOffsetsFn<'_>) -> OffsetBounds {
+pub(crate) fn offsets(metadata: &MetadataResponse, ask: ListOffsetsFn<'_>) -> OffsetBounds {
     let mut found = OffsetBounds::new();
     for (at, offset) in offsets_at(metadata, EARLIEST, ask) {
         found.entry(at).or_default().0 = Some(offset);
@@ -280,7 +280,7 @@ pub(in crate::cli) fn offsets(metadata: &MetadataResponse, ask: ListOffsetsFn<'_
 }
 
 /// Asks each partition's leader for the offset of the first record at or after `timestamp`.
-pub(in crate::cli) fn offsets_at(
+pub(crate) fn offsets_at(
     metadata: &MetadataResponse,
     timestamp: i64,
     ask: ListOffsetsFn<'_>,
@@ -408,7 +408,7 @@ fn offset_of(
     offsets.get(&(name_of(topic).to_owned(), partition)).copied().unwrap_or_default()
 }
 
-pub(in crate::cli) fn name_of(topic: &MetadataResponseTopic) -> &str {
+pub(crate) fn name_of(topic: &MetadataResponseTopic) -> &str {
     topic.name.as_deref().unwrap_or_default()
 }
 

@@ -15,16 +15,16 @@ use serde_json::json;
 
 use super::format::{JsonBytes, JsonRecord};
 use super::router::LeaderRouter;
-use crate::api::partition_of_key;
-use crate::cli::NodeArgs;
-use crate::cli::connect::KafkaConnection;
-use crate::cli::output::{count, error_message, refused, show};
-use crate::cli::progress::{ProgressLine, step};
-use crate::cli::values::{TopicOrPartition, key_and_value, target};
-use crate::error::Failure;
-use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
-use crate::kafka::messages::offsets::InitProducerIdRequest;
-use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use crate::NodeArgs;
+use crate::connect::KafkaConnection;
+use crate::output::{count, error_message, refused, show};
+use crate::progress::{ProgressLine, step};
+use crate::values::{TopicOrPartition, key_and_value, target};
+use highwater_base::error::Failure;
+use highwater_kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
+use highwater_kafka::messages::offsets::InitProducerIdRequest;
+use highwater_kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use highwater_services::keys::of_key as partition_of_key;
 
 /// Number of buffered bytes that triggers a send. Records are also sent whenever no further input line is available.
 const SEND_BYTES: usize = 256 << 10;
@@ -123,7 +123,7 @@ impl ProduceArgs {
 }
 
 /// Asks for the id of an idempotent producer.
-pub(in crate::cli) fn new_producer(client: &mut KafkaConnection) -> Result<BatchProducer, Failure> {
+pub(crate) fn new_producer(client: &mut KafkaConnection) -> Result<BatchProducer, Failure> {
     let granted = client.call(0, &InitProducerIdRequest::default())?;
     if granted.error_code != 0 {
         return Err(refused(format!("cannot get a producer id: {}", error_message(granted.error_code))));

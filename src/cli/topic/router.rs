@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use highwater_shards::ids::Offset;
 
 use super::{LeaderAddress, leaders, metadata};
-use crate::api::{Records, fetched};
-use crate::cli::connect::KafkaConnection;
-use crate::cli::hedging::{first_to_answer, watch};
-use crate::cli::output::{count, error_message, refusal_message, refused};
-use crate::cli::progress::ProgressLine;
-use crate::cli::{NodeArgs, TopicOrPartition};
-use crate::error::{ExitStatus, Failure};
-use crate::kafka::api::Call;
-use crate::kafka::errors::ErrorCode;
-use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
-use crate::kafka::messages::metadata::MetadataResponse;
+use crate::connect::KafkaConnection;
+use crate::hedging::{first_to_answer, watch};
+use crate::output::{count, error_message, refusal_message, refused};
+use crate::progress::ProgressLine;
+use crate::{NodeArgs, TopicOrPartition};
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_kafka::api::Call;
+use highwater_kafka::errors::ErrorCode;
+use highwater_kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use highwater_kafka::messages::metadata::MetadataResponse;
+use highwater_node::api::{Records, fetched};
 
 /// Produce and Fetch identify topics by name up to this version. Later versions use topic ids.
 const LAST_VERSION_WITH_NAMES: i16 = 12;
@@ -32,7 +32,7 @@ const RETRIABLE: [ErrorCode; 7] = [
     ErrorCode::OffsetNotAvailable,
 ];
 
-pub(in crate::cli) struct LeaderRouter<'a> {
+pub(crate) struct LeaderRouter<'a> {
     node: &'a NodeArgs,
     target: &'a TopicOrPartition,
     brokers: Vec<LeaderAddress>,
@@ -201,7 +201,7 @@ fn describe(client: &mut KafkaConnection, topic: &str) -> Result<MetadataRespons
         Some(code) if code == ErrorCode::UnknownTopicOrPartition.wire() => Err(refused(format!(
             "{topic}: {}, and `{}` creates it",
             error_message(code),
-            crate::text::command("topic create", topic, "")
+            highwater_base::text::command("topic create", topic, "")
         ))),
         Some(code) => Err(refused(format!("{topic}: {}", error_message(code)))),
     }

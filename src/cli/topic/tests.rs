@@ -8,22 +8,22 @@ use bytes::Bytes;
 
 use super::delete_records::delete_records;
 use super::*;
-use crate::cli::{DeleteBefore, DeleteRecordsArgs, TopicOrPartition};
-use crate::error::ExitStatus;
-use crate::kafka::api::{ApiKey, Call, Head, response_frame};
-use crate::kafka::messages::admin::{
+use crate::{DeleteBefore, DeleteRecordsArgs, TopicOrPartition};
+use highwater_base::error::ExitStatus;
+use highwater_kafka::api::{ApiKey, Call, Head, response_frame};
+use highwater_kafka::messages::admin::{
     CreatableTopicResult, CreateTopicsResponse, DeletableTopicResult, DeleteTopicsResponse,
 };
-use crate::kafka::messages::api_versions::{ApiVersion, ApiVersionsResponse};
-use crate::kafka::messages::cluster::{
+use highwater_kafka::messages::api_versions::{ApiVersion, ApiVersionsResponse};
+use highwater_kafka::messages::cluster::{
     DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
 };
-use crate::kafka::messages::metadata::{MetadataResponseBroker, MetadataResponsePartition};
-use crate::kafka::messages::offsets::{
+use highwater_kafka::messages::metadata::{MetadataResponseBroker, MetadataResponsePartition};
+use highwater_kafka::messages::offsets::{
     DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsResponse, DeleteRecordsTopicResult,
     ListOffsetsPartitionResponse, ListOffsetsResponse, ListOffsetsTopicResponse,
 };
-use crate::kafka::wire::Reader;
+use highwater_kafka::wire::Reader;
 
 /// A node that gives prepared answers, one per request.
 #[derive(Default)]
@@ -48,7 +48,7 @@ impl Scripted {
             })
             .collect();
         let hello = ApiVersionsResponse { api_keys, ..Default::default() };
-        Self::default().then::<crate::kafka::messages::api_versions::ApiVersionsRequest>(0, 1, &hello)
+        Self::default().then::<highwater_kafka::messages::api_versions::ApiVersionsRequest>(0, 1, &hello)
     }
 
     fn then<C: Call>(mut self, version: i16, correlation: i32, answer: &C::Response) -> Self {
@@ -346,8 +346,8 @@ fn what_is_no_node_is_called_so() {
         assert!(failure.message.contains(want), "{failure}");
     }
     let answer = ApiVersionsResponse::default();
-    let other =
-        Scripted::default().then::<crate::kafka::messages::api_versions::ApiVersionsRequest>(0, 9, &answer);
+    let other = Scripted::default()
+        .then::<highwater_kafka::messages::api_versions::ApiVersionsRequest>(0, 9, &answer);
     assert!(start(other).message.contains("answer 9 came for request 1"));
 }
 

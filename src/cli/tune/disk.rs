@@ -16,11 +16,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::DiskArgs;
-use crate::cli::output::{environment, pretty, print};
-use crate::cli::serve::load_or_refuse;
-use crate::config::Sources;
-use crate::error::{ExitStatus, Failure};
-use crate::store::direct::{AlignedBuffer, BLOCK, DirectFile};
+use crate::output::{environment, pretty, print};
+use crate::serve::load_or_refuse;
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::config::Sources;
+use highwater_store::direct::{AlignedBuffer, BLOCK, DirectFile};
 
 const MIB: u64 = 1 << 20;
 const WINDOW_STEP: u64 = 64 << 10;

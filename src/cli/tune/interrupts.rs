@@ -5,7 +5,7 @@ use std::fs;
 
 use super::host::KernelFiles;
 use super::node::LimitSource;
-use crate::config::{CoreId, parse_cores};
+use highwater_node::config::{CoreId, parse_cores};
 
 type CoreSet = BTreeSet<CoreId>;
 

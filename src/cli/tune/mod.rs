@@ -18,8 +18,8 @@ use self::checks::{TuneFinding, TuneVerdict};
 use self::host::{KernelFiles, KernelSettingChange};
 use super::output::{environment, pretty, print, refused};
 use super::serve::{load_or_refuse, with_file};
-use crate::config::{Config, Sources};
-use crate::error::Failure;
+use highwater_base::error::Failure;
+use highwater_node::config::{Config, Sources};
 
 pub(super) const HELP: &str = "Examples:\n  \
     highwater tune check /var/lib/highwater          what this host could do better\n  \

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use super::host::KernelFiles;
-use crate::runtime::data_dir::LOCK;
+use highwater_node::runtime::data_dir::LOCK;
 
 const UNIT: &str = "highwater.service";
 /// The folders of systemd's units, in ascending order of precedence.

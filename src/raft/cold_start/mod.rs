@@ -25,7 +25,7 @@ use super::RaftGroup;
 use super::log::LogReader;
 use super::types::{LogId, TypeConfig, Vote, node_id, raft_id};
 use super::wire::{self, Body, MemberPosition, POSITION, PRE_VOTE, PositionRequest};
-use crate::net::{CallError, Class, Network};
+use highwater_net::{CallError, Class, Network};
 
 /// The candidate of a vote that only raises the term. No node has this id.
 const NOBODY: u64 = u64::MAX;
@@ -183,7 +183,7 @@ impl<N: Network> VoterPoller<N> {
             self.gate.state.borrow_mut().waits_for = None;
             if is_voter && !overdue.is_empty() {
                 marks::reach(RareBranch::VoterOverdue);
-                tracing::warn!(
+                highwater_base::warn!(
                     "electing a metadata leader without {}: if a node has started from an older copy of its data \
                      directory, the latest changes may be lost",
                     list(&overdue)
@@ -249,7 +249,7 @@ impl<N: Network> VoterPoller<N> {
                     list(&start.missing())
                 );
                 if state.waits_for.as_ref() != Some(&what) {
-                    tracing::warn!("{what}");
+                    highwater_base::warn!("{what}");
                     state.waits_for = Some(what);
                 }
             }

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
 
-use crate::raft::types::{LogId, raft_id};
-use crate::raft::wire::MemberPosition;
+use crate::types::{LogId, raft_id};
+use crate::wire::MemberPosition;
 
 /// What a member has to respect from the end of its wait on.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -139,7 +139,7 @@ impl MemberPosition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::Vote;
+    use crate::types::Vote;
 
     const WAIT: Duration = Duration::from_secs(30);
     const SOON: Duration = Duration::from_secs(1);

@@ -35,10 +35,10 @@ use serde::{Deserialize, Serialize};
 
 use super::super::types::{DiskId, LogEntry, LogId, Payload, TypeConfig, Vote};
 use super::journal::{self, RaftJournal};
-use crate::metadata::envelope::{self, Schema};
-use crate::store::begin_write;
-use crate::store::error::{StoreError, StoreErrorCause};
-use crate::store::folder::Backend;
+use highwater_metadata::envelope::{self, Schema};
+use highwater_store::begin_write;
+use highwater_store::error::{StoreError, StoreErrorCause};
+use highwater_store::folder::Backend;
 
 /// Version of the log's layout on disk. Version 1 had no journal.
 const FORMAT: u32 = 2;

@@ -7,7 +7,7 @@
 //! transaction applies the round's changes to the database. That transaction also stores the number of the next round,
 //! so its commit ends the old round. Opening the journal returns the changes of the current round.
 //!
-//! Records use the framing of [`crate::store::record`]. The `owner` field holds the disk id, which identifies the
+//! Records use the framing of [`highwater_store::record`]. The `owner` field holds the disk id, which identifies the
 //! node's data directory. The body holds the changes.
 //!
 //! Recovery stops at the first unreadable record, and assumes that a power failure tore the record. But records are
@@ -25,10 +25,10 @@ use std::io;
 use redb::StorageBackend;
 
 use super::super::types::DiskId;
-use crate::store::direct::{AlignedBuffer, BLOCK};
-use crate::store::error::StoreErrorCause;
-use crate::store::folder::Backend;
-use crate::store::record::RecordFraming;
+use highwater_store::direct::{AlignedBuffer, BLOCK};
+use highwater_store::error::StoreErrorCause;
+use highwater_store::folder::Backend;
+use highwater_store::record::RecordFraming;
 
 type JournalFraming = RecordFraming<16, 4>;
 type MarkFraming = RecordFraming<16, 0>;
@@ -199,7 +199,7 @@ impl RaftJournal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::crash_disk::CrashDisk;
+    use highwater_store::crash_disk::CrashDisk;
 
     const DISK: DiskId = DiskId(7);
     const BLOCKS: usize = 8;

@@ -34,7 +34,7 @@ pub use self::thread::{LogBatchCounts, LogWriter};
 use self::thread::{LogWriterProgress, RaftLogWrite};
 use super::metrics::RaftCounters;
 use super::types::{DiskId, LogEntry, LogId, TypeConfig, Vote};
-use crate::store::StoreError;
+use highwater_store::StoreError;
 
 /// Name of the database's file in the Raft folder.
 pub const FILE_NAME: &str = "log.redb";

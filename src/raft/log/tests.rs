@@ -16,10 +16,10 @@ use super::super::state::{RaftShared, StateMachineAdapter};
 use super::super::types::Payload;
 use super::super::{Event, applied_state::AppliedState};
 use super::*;
-use crate::control::Input;
-use crate::metadata::image::Image;
-use crate::store::crash_disk::CrashDisk;
-use crate::store::folder::FsFolder;
+use highwater_control::Input;
+use highwater_metadata::image::Image;
+use highwater_store::crash_disk::CrashDisk;
+use highwater_store::folder::FsFolder;
 
 const DISK: DiskId = DiskId(7);
 /// Size of the journal. It is small, so that it fills up often. Each time it does, its changes move to the database.
@@ -376,7 +376,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, Folder> for Build {
         tokio::task::spawn_local(keep_image(inbox));
         let shared = RaftShared::new(
             (directory, Rc::new(ThreadWorkers)),
-            crate::raft::owner::StateOwner::Control(events),
+            crate::owner::StateOwner::Control(events),
             RaftCounters::default(),
             AppliedState::default(),
             ProposalTagger::new(NodeId(1), 1, 0),

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::super::metrics::{RaftCounters, record};
 use super::super::types::{LogEntry, LogId, TypeConfig, Vote};
 use super::db::{RaftLogDb, RaftLogOp, WriteDestination};
-use crate::store::StoreError;
+use highwater_store::StoreError;
 
 /// Number of log entries at which a batch stops accepting writes.
 const BATCH_ENTRIES_MAX: usize = 4096;
@@ -183,11 +183,11 @@ impl LogWriter {
                 Err(StoreError::Full { file }) => {
                     let why = "no disk space while the node stops: dropping the writes that do not fit, none \
                                of which was acknowledged";
-                    tracing::warn!("{}: {why}", file.display());
+                    highwater_base::warn!("{}: {why}", file.display());
                     Err(why.to_owned())
                 }
                 Err(error) => {
-                    tracing::error!("{error}");
+                    highwater_base::error!("{error}");
                     Err(error.to_string())
                 }
             },
@@ -228,12 +228,12 @@ impl LogWriter {
         let result = written.map_err(|failure| failure.at(&self.db.file));
         let is_full = matches!(result, Err(StoreError::Full { .. }));
         match (was_full, is_full) {
-            (false, true) => tracing::warn!(
+            (false, true) => highwater_base::warn!(
                 "{}: no space left: this node takes no change of the metadata until there is",
                 self.db.file.display()
             ),
             (true, false) if result.is_ok() => {
-                tracing::info!(
+                highwater_base::info!(
                     "{}: disk space is available again, accepting metadata changes",
                     self.db.file.display()
                 );

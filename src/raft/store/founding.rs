@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 
-use crate::config::HostPort;
-use crate::handle::{Error, ErrorKind, Result};
-use crate::metadata::envelope::{self, Schema};
-use crate::net::auth::Refusal;
-use crate::net::peers::Peers;
-use crate::net::{CallError, Class, Incoming};
-use crate::raft::Member;
+use crate::Member;
+use highwater_base::HostPort;
+use highwater_base::handle::{Error, ErrorKind, Result};
+use highwater_metadata::envelope::{self, Schema};
+use highwater_net::auth::Refusal;
+use highwater_net::peers::Peers;
+use highwater_net::{CallError, Class, Incoming};
 
 /// Schema of the member list request and its response.
 pub(super) const MEMBERS: Schema = Schema { name: "members of a Raft store", kind: 0x02f0, schema: 1 };
@@ -80,7 +80,7 @@ pub(super) async fn agree(
             return Ok(Some(empty));
         }
         if missing != logged {
-            tracing::warn!("the Raft store waits for its founders: {}", missing.join("; "));
+            highwater_base::warn!("the Raft store waits for its founders: {}", missing.join("; "));
             logged = missing;
         }
         tokio::time::sleep(RETRY).await;

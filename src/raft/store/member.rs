@@ -16,23 +16,21 @@ use tokio::sync::{mpsc, watch};
 use super::founding::{self, CALL_TIMEOUT, MEMBERS, MembersById, RETRY};
 use super::replica::{COMMANDS, ErasedMachine, ResultCallback, VersionedMachine};
 use super::{COMMAND_BYTES_MAX, StoreConfig};
-use crate::config::HostPort;
-use crate::control::ProposalId;
-use crate::entropy::entropy;
-use crate::handle::{Error, ErrorKind, Result};
-use crate::metadata::envelope::{self, Schema};
-use crate::metadata::image::Incarnation;
-use crate::net::Incoming;
-use crate::net::auth::{ClusterId, PeerIdentity, VERSION};
-use crate::net::peers::{self, Peers};
-use crate::raft::host::ThreadWorkers;
-use crate::raft::owner::{OwnerEvent, RecoverableState as _, StateOwner, ToStore};
-use crate::raft::types::node_id;
-use crate::raft::{
-    self, AdminError, DiskId, EVENTS_MAX, REPLACED_BY_SNAPSHOT, Raft, RaftConfig, RaftError, Storage,
-};
-use crate::store::StoreError;
-use crate::store::folder::{Folder as _, FsFolder};
+use crate::host::ThreadWorkers;
+use crate::owner::{OwnerEvent, RecoverableState as _, StateOwner, ToStore};
+use crate::types::node_id;
+use crate::{AdminError, DiskId, EVENTS_MAX, REPLACED_BY_SNAPSHOT, Raft, RaftConfig, RaftError, Storage};
+use highwater_base::HostPort;
+use highwater_base::entropy::entropy;
+use highwater_base::handle::{Error, ErrorKind, Result};
+use highwater_control::ProposalId;
+use highwater_metadata::envelope::{self, Schema};
+use highwater_metadata::image::Incarnation;
+use highwater_net::Incoming;
+use highwater_net::auth::{ClusterId, PeerIdentity, VERSION};
+use highwater_net::peers::{self, Peers};
+use highwater_store::StoreError;
+use highwater_store::folder::{Folder as _, FsFolder};
 
 /// The capacity of each of a member's two queues: one for proposals, and one for other operations. An operation fails
 /// if the queue that it needs is full.
@@ -116,7 +114,7 @@ pub(super) fn start(config: StoreConfig, machine: Box<dyn ErasedMachine>) -> Res
         if let Err(error) =
             std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_else(panicked)
         {
-            tracing::error!(%error, "the Raft store has ended");
+            highwater_base::error!(%error, "the Raft store has ended");
             progress.send_modify(|progress| progress.failure = Some(error));
         }
     });
@@ -135,7 +133,7 @@ fn open(config: &StoreConfig, state: &mut VersionedMachine) -> Result<(File, Sto
     let lock = File::create(folder.path().join("lock")).map_err(failed)?;
     lock.try_lock()
         .map_err(|error| environment(format!("{path} is in use by a running member ({error})")))?;
-    let storage = raft::recover(Arc::clone(&folder) as _, disk, state).map_err(|error| match error {
+    let storage = crate::recover(Arc::clone(&folder) as _, disk, state).map_err(|error| match error {
         StoreError::Damaged { .. } => {
             damaged(format!("{error}. Remove that member, and add one with a new id"))
         }
@@ -347,7 +345,7 @@ async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<
     if peer.node != node {
         return invalid(format!("{at} is member {}, not {node}", peer.node));
     }
-    raft.add_learner(node, raft::Member { disk: peer.disk, cluster_addr: at.to_string() })
+    raft.add_learner(node, crate::Member { disk: peer.disk, cluster_addr: at.to_string() })
         .await
         .map_err(refused)?;
     let until = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;

@@ -26,9 +26,9 @@ use tokio::sync::{mpsc, watch};
 
 use self::member::{MemberRequest, StoreProgress, StoreProposal};
 use super::{ENTRY_BYTES_MAX, Status};
-use crate::config::HostPort;
-use crate::handle::{Error, ErrorKind, Pending, Result};
-use crate::net::auth::Secret;
+use highwater_base::HostPort;
+use highwater_base::handle::{Error, ErrorKind, Pending, Result};
+use highwater_net::auth::Secret;
 
 /// Maximum size of an encoded command in bytes. It leaves room for the framing of a log entry.
 const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;

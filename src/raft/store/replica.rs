@@ -7,9 +7,9 @@ use bytes::Bytes;
 use highwater_shards::ids::Revision;
 
 use super::StateMachine;
-use crate::handle::Result;
-use crate::metadata::envelope::{self, Schema};
-use crate::raft::owner::{RecoverableState, SnapshotState};
+use crate::owner::{RecoverableState, SnapshotState};
+use highwater_base::handle::Result;
+use highwater_metadata::envelope::{self, Schema};
 
 /// The format of a Raft log entry: a list of encoded commands. The list is empty if the entry serves only as a barrier
 /// for linearizable reads.

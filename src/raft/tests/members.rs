@@ -12,7 +12,7 @@ use super::super::types::{self, Payload, Tag, TypeConfig, Vote, raft_id};
 use super::super::wire::{self, Propose};
 use super::super::{APPEND, AdminError, DiskId, Member, PROPOSE, VOTE, open_in};
 use super::world::{A, B, C, D, STUCK, World, member, register, run, take_one};
-use crate::net::Incoming;
+use highwater_net::Incoming;
 
 #[test]
 fn nodes_that_took_the_ids_of_voters_do_not_elect_each_other() {

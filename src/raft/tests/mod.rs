@@ -4,6 +4,5 @@
 mod members;
 mod network;
 mod slow_disk;
-#[cfg(feature = "cli")]
 mod stop;
 mod world;

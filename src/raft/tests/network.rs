@@ -13,8 +13,8 @@ use super::super::types::Vote;
 use super::super::wire::ChunkAnswer::{Busy, Next, Working};
 use super::super::{SNAPSHOT_CHUNK, raft_id, wire};
 use super::world::{A, B, C, World, member, register, run, take_one};
-use crate::control::ProposalId;
-use crate::net::Incoming;
+use highwater_control::ProposalId;
+use highwater_net::Incoming;
 
 #[test]
 fn three_nodes_founded_at_once_elect_one_leader_and_apply_the_same() {

@@ -54,7 +54,7 @@ fn a_follower_whose_disk_hangs_falls_silent_so_that_it_is_fenced() {
         world.give(leader, &take_one());
         let silence = longest_silence(&world, leader, hung, Duration::from_secs(12)).await;
         world.stall(hung, false);
-        assert!(silence > crate::control::liveness::SILENCE_MAX, "{silence:?}");
+        assert!(silence > highwater_control::liveness::SILENCE_MAX, "{silence:?}");
         world.count(hung).await;
         world.end().await;
     });

@@ -25,9 +25,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::super::host::{Backend, File, Folder};
 use super::super::*;
-use crate::metadata::command::RegisterNode;
-use crate::net::{CallError, Class};
-use crate::store::crash_disk::resize;
+use highwater_metadata::command::RegisterNode;
+use highwater_net::{CallError, Class};
+use highwater_store::crash_disk::resize;
 
 /// Time limit of a scenario, in virtual time. Only a stuck scenario reaches it.
 pub(super) const STUCK: Duration = Duration::from_secs(120);

@@ -7,8 +7,8 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use redb::{ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::*;
-use crate::store::crash_disk::CrashDisk;
-use crate::store::folder::FsFolder;
+use crate::crash_disk::CrashDisk;
+use crate::folder::FsFolder;
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("t");
 /// Size of the write-ahead file in these tests, in bytes. The size is small, so that the tests cover both wraparound

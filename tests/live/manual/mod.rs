@@ -1,10 +1,8 @@
 //! Holds the manual against the product: its links lead somewhere, its names exist, and its commands work.
 //!
-//! The Rust in the manual is compiled as doc tests of `src/manual/mod.rs`.
+//! The Rust in the manual is compiled as doc tests of `src/manual.rs`.
 
 mod commands;
-#[path = "../../../src/manual/generated.rs"]
-mod generated;
 mod kafka;
 mod links;
 mod names;

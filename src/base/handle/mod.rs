@@ -1,0 +1,11 @@
+//! The types that the engine and Raft store APIs return: errors, results, and a handle to wait for a result from any
+//! thread.
+
+mod error;
+mod pending;
+
+pub use error::until_stopped;
+pub use error::{Error, ErrorKind, Outcome, Result};
+pub use pending::Pending;
+pub use pending::{block_on, block_on_for};
+pub use pending::{sleep_on, wait_on};

@@ -1,0 +1,349 @@
+//! The background task of one group member. It sends heartbeats to the coordinator, handles assigned and revoked
+//! partitions, and commits offsets. It tries each request once per turn, so none keeps the heartbeats waiting.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_shards::time::Instant;
+
+use super::membership::{AssignmentReconciler, AssignmentStep};
+use super::shared::{Leaving, Member, MergedCommits};
+use crate::api::coordinator::{Coordinator, CoordinatorCall, CoordinatorFailure, REQUEST_TIMEOUT};
+use crate::api::handle_env::HandleEnv;
+use crate::client::ANSWER_GRACE;
+use crate::handle::{Error, ErrorKind, Result};
+use crate::kafka::messages::consumer_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions};
+use crate::kafka::messages::groups::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
+    OffsetFetchRequestGroup, OffsetFetchRequestTopics,
+};
+use crate::metadata::cluster_id::ClusterId;
+
+/// Lower bound of the request timeout.
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// The pause before offsets are fetched again that an open transaction may still change.
+const FETCH_RETRY: Duration = Duration::from_millis(50);
+/// The pause after the coordinator has refused the member.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
+/// Rebalance timeout: how long the program may take to release revoked partitions. After that, the coordinator takes
+/// the partitions away.
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The special member epoch that a member sends in a heartbeat to leave the group.
+const LEAVE_GROUP_EPOCH: i32 = -1;
+
+pub(super) struct GroupMemberTask {
+    env: Arc<HandleEnv>,
+    member: Arc<Member>,
+    id: String,
+    membership: AssignmentReconciler,
+    coordinator: Coordinator,
+    /// Timeout of requests to the coordinator: twice the heartbeat interval, within fixed bounds. A short timeout lets
+    /// the member replace a dead connection before its session expires.
+    timeout: Duration,
+    /// When the next heartbeat is due.
+    due: Instant,
+    /// The commits that are being tried, and whether an attempt may have succeeded.
+    committing: Option<(MergedCommits, bool)>,
+}
+
+fn new_id(env: &HandleEnv) -> Result<String> {
+    Ok(ClusterId(env.random()?).to_string())
+}
+
+impl GroupMemberTask {
+    pub fn new(member: &Arc<Member>) -> Result<Self> {
+        let env = &member.env;
+        Ok(Self {
+            env: Arc::clone(env),
+            member: Arc::clone(member),
+            id: new_id(env)?,
+            membership: AssignmentReconciler::default(),
+            coordinator: Coordinator::of_group(env, &member.group),
+            timeout: REQUEST_TIMEOUT,
+            due: env.now(),
+            committing: None,
+        })
+    }
+
+    /// Keeps the member in its group until the program leaves the group or drops the handle, the topic is deleted, or
+    /// the engine stops.
+    pub async fn run(mut self) {
+        let mut images = self.env.images.clone();
+        let leaving = loop {
+            if self.env.has_stopped() {
+                return;
+            }
+            if let Err(deleted) = self.member.check_topic() {
+                // As a member it would keep the partitions of a new topic of that name from the others.
+                break self.end(&deleted);
+            }
+            self.commit().await;
+            if self.committing.is_none()
+                && let Some(leaving) = self.hand_back()
+            {
+                break Some(leaving);
+            }
+            if self.due <= self.env.now() {
+                self.heartbeat_and_reconcile().await;
+            }
+            self.resolve_doubts().await;
+            let pause = self.due.since(self.env.now());
+            if self.committing.is_none() && !pause.is_zero() {
+                tokio::select! {
+                    biased;
+                    () = self.member.work.notified() => {}
+                    _ = images.changed() => {}
+                    () = self.env.sleep(pause) => {}
+                }
+            }
+        };
+        let left = self.leave(leaving.as_ref().map_or(self.env.now(), |leaving| leaving.until)).await;
+        // Nobody may be waiting.
+        leaving.into_iter().for_each(|leaving| _ = leaving.done.send(left.clone()));
+    }
+
+    /// Gives up what the program is done with, once no commit there is under way. Returns its request to leave.
+    fn hand_back(&mut self) -> Option<Leaving> {
+        let mut state = self.member.lock();
+        if state.leaving.is_some() && state.commits.is_none() && !state.holdings.has_claims() {
+            state.holdings.lose_all();
+            return state.leaving.take();
+        }
+        let mut waiting = state.commits.iter().flat_map(|commits| commits.offsets.keys());
+        if waiting.all(|partition| state.holdings.holds(*partition)) && state.holdings.give_up_released() {
+            self.membership.on_released();
+            self.due = self.env.now();
+        }
+        None
+    }
+
+    /// Fails all that the program waits for or will ask, and returns its request to leave.
+    fn end(&mut self, why: &Error) -> Option<Leaving> {
+        let leaving = self.member.tell(|state| {
+            state.end.get_or_insert_with(|| why.clone());
+            state.leaving.take()
+        });
+        self.lose_holdings(why);
+        leaving
+    }
+
+    fn lose_holdings(&mut self, why: &Error) {
+        let waiting = self.member.tell(|state| {
+            state.holdings.lose_all();
+            state.commits.take()
+        });
+        self.end_commits(Err(why.clone()));
+        waiting.inspect(|commits| _ = commits.done.send_replace(Some(Err(why.clone()))));
+    }
+
+    /// Tries at least once.
+    async fn leave(&mut self, until: Instant) -> Result<()> {
+        let request =
+            ConsumerGroupHeartbeatRequest { member_epoch: LEAVE_GROUP_EPOCH, ..self.heartbeat_request() };
+        let until = until.max(self.env.now() + TIMEOUT_MIN);
+        loop {
+            match self.coordinator.try_once(request.clone(), until).await {
+                Ok(_) | Err(CoordinatorFailure::Fenced | CoordinatorFailure::StaleEpoch) => return Ok(()),
+                Err(CoordinatorFailure::Passing(_)) if self.env.now() < until => {}
+                Err(CoordinatorFailure::Passing(why)) => {
+                    return Err(self.coordinator.error(ErrorKind::NotAvailable, &why));
+                }
+                Err(CoordinatorFailure::Lasting(error)) => return Err(error),
+            }
+        }
+    }
+
+    /// Sends a request, and gives it up in time for the deadline of any commit.
+    async fn call<C: CoordinatorCall>(&mut self, request: C) -> Result<C::Response, CoordinatorFailure> {
+        let committing = self.committing.as_ref().map(|(commits, _)| commits.until);
+        let deadline = committing.or_else(|| Some(self.member.lock().commits.as_ref()?.until));
+        let until = self.env.now() + self.timeout + ANSWER_GRACE;
+        self.coordinator.try_once(request, deadline.map_or(until, |deadline| deadline.min(until))).await
+    }
+
+    async fn heartbeat_and_reconcile(&mut self) {
+        let (reconciled, pause) = match self.heartbeat().await {
+            Ok(()) => (self.reconcile().await, FETCH_RETRY),
+            failed => (failed, Duration::ZERO),
+        };
+        let refusal = match reconciled {
+            Ok(()) => return,
+            Err(CoordinatorFailure::Passing(why)) => {
+                self.due = self.env.now() + pause;
+                return highwater_base::debug!(group = &*self.member.group, "{why}");
+            }
+            Err(CoordinatorFailure::Fenced | CoordinatorFailure::StaleEpoch)
+                if self.membership.epoch != 0 =>
+            {
+                return self.rejoin().await;
+            }
+            Err(failure) => self.coordinator.give_up(failure),
+        };
+        self.member.tell(|state| state.failure = Some(refusal));
+        self.due = self.env.now() + REFUSAL_PAUSE;
+    }
+
+    /// Joins as another member, after the coordinator has fenced this one. Under the same id, a commit that is still on
+    /// its way could take effect after the partition is read again.
+    async fn rejoin(&mut self) {
+        let why = "another member has these partitions, and goes on after the last commit";
+        self.lose_holdings(&self.coordinator.error(ErrorKind::NotAvailable, why));
+        self.membership = AssignmentReconciler::default();
+        // Otherwise the old member's session expires.
+        let _ = self.leave(self.env.now() + self.timeout).await;
+        self.id = new_id(&self.env).unwrap_or_else(|_| format!("{}+", self.id));
+        self.due = self.env.now();
+    }
+
+    /// Notifies the program of assigned or revoked partitions.
+    async fn reconcile(&mut self) -> Result<(), CoordinatorFailure> {
+        match self.membership.next() {
+            Some(AssignmentStep::Revoke(partitions)) => {
+                self.member.tell(|state| state.holdings.revoke(&partitions))
+            }
+            Some(AssignmentStep::Assign(partitions)) => {
+                let offsets = self.committed(&partitions).await;
+                let offsets = offsets.inspect_err(|_| self.membership.defer_assignment(&partitions))?;
+                self.member.tell(|state| {
+                    offsets
+                        .into_iter()
+                        .for_each(|(partition, offset)| state.holdings.assign(partition, offset));
+                });
+                // The coordinator revokes no partition before it has heard that the member owns it.
+                self.due = self.env.now();
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Asks what transactions have committed whose outcome is unknown.
+    async fn resolve_doubts(&mut self) {
+        let partitions = self.member.lock().holdings.doubtful();
+        if partitions.is_empty() {
+            return;
+        }
+        match self.committed(&partitions).await {
+            Ok(offsets) => self.member.tell(|state| {
+                offsets
+                    .into_iter()
+                    .for_each(|(partition, offset)| state.holdings.on_stable(partition, offset));
+            }),
+            // A heartbeat is refused too, and tells the program.
+            Err(CoordinatorFailure::Lasting(_)) => {}
+            Err(_) => self.due = self.due.min(self.env.now() + FETCH_RETRY),
+        }
+    }
+
+    /// A heartbeat with all fields is answered with the whole assignment, so a lost answer does no harm.
+    fn heartbeat_request(&self) -> ConsumerGroupHeartbeatRequest {
+        let partitions = Vec::from_iter(self.membership.owned().map(u32::cast_signed));
+        let owned = Some(TopicPartitions { topic_id: self.member.topic_id, partitions });
+        ConsumerGroupHeartbeatRequest {
+            group_id: self.member.group.to_string(),
+            member_id: self.id.clone(),
+            member_epoch: self.membership.epoch,
+            rebalance_timeout_ms: REBALANCE_TIMEOUT.as_millis() as i32,
+            subscribed_topic_names: Some(vec![self.member.topic.to_string()]),
+            topic_partitions: Some(Vec::from_iter(owned.filter(|owned| !owned.partitions.is_empty()))),
+            ..ConsumerGroupHeartbeatRequest::default()
+        }
+    }
+
+    async fn heartbeat(&mut self) -> Result<(), CoordinatorFailure> {
+        let answer = self.call(self.heartbeat_request()).await?;
+        let pause = Duration::from_millis(answer.heartbeat_interval_ms.max(10).unsigned_abs().into());
+        self.due = self.env.now() + pause;
+        self.timeout = (2 * pause).clamp(TIMEOUT_MIN, REQUEST_TIMEOUT);
+        let assigned = answer.assignment.map(|assignment| assignment.topic_partitions);
+        let is_own = |of: &TopicPartitions| of.topic_id == self.member.topic_id;
+        // The topic may have been made again, and the new epoch would then let commits into the new one.
+        if assigned.as_ref().is_some_and(|all| all.is_empty() || !all.iter().all(is_own))
+            && self.membership.owned().next().is_some()
+        {
+            let _ = self.env.load_topic(&self.member.topic).await;
+        } else if assigned.iter().flatten().any(|of| !is_own(of)) {
+            self.env.mark_metadata_stale();
+        }
+        let target = assigned.map(|all| {
+            all.into_iter().filter(is_own).flat_map(|of| of.partitions).map(i32::cast_unsigned).collect()
+        });
+        self.membership.on_answer(answer.member_epoch, target);
+        let mut state = self.member.lock();
+        (state.id, state.epoch) = (self.id.clone(), answer.member_epoch);
+        Ok(())
+    }
+
+    /// Returns the committed offset of each of these partitions. Fails while a transaction may still change one.
+    async fn committed(&mut self, partitions: &[u32]) -> Result<Vec<(u32, Option<u64>)>, CoordinatorFailure> {
+        let partition_indexes = partitions.iter().map(|partition| partition.cast_signed()).collect();
+        let topic = OffsetFetchRequestTopics { name: self.member.topic.to_string(), partition_indexes };
+        let group = OffsetFetchRequestGroup {
+            group_id: self.member.group.to_string(),
+            member_id: Some(self.id.clone()),
+            member_epoch: self.membership.epoch,
+            topics: Some(vec![topic]),
+        };
+        let request =
+            OffsetFetchRequest { groups: vec![group], require_stable: true, ..OffsetFetchRequest::default() };
+        let answer = self.call(request).await?;
+        let returned = answer.groups.iter().flat_map(|group| &group.topics).flat_map(|of| &of.partitions);
+        let offset = |partition: &u32| {
+            let found = returned.clone().find(|of| of.partition_index.cast_unsigned() == *partition);
+            (*partition, found.and_then(|found| u64::try_from(found.committed_offset).ok()))
+        };
+        Ok(partitions.iter().map(offset).collect())
+    }
+
+    /// Tries the oldest commits once.
+    async fn commit(&mut self) {
+        if self.committing.is_none() {
+            self.committing = self.member.lock().commits.take().map(|commits| (commits, false));
+        }
+        let Some((MergedCommits { offsets, until, .. }, _)) = &self.committing else { return };
+        let partition = |(partition, offset): (&u32, &u64)| OffsetCommitRequestPartition {
+            partition_index: partition.cast_signed(),
+            committed_offset: i64::try_from(*offset).unwrap_or(i64::MAX),
+            ..OffsetCommitRequestPartition::default()
+        };
+        let (name, partitions) = (self.member.topic.to_string(), offsets.iter().map(partition).collect());
+        let request = OffsetCommitRequest {
+            group_id: self.member.group.to_string(),
+            generation_id_or_member_epoch: self.membership.epoch,
+            member_id: self.id.clone(),
+            topics: vec![OffsetCommitRequestTopic { name, partitions }],
+            ..OffsetCommitRequest::default()
+        };
+        let until = *until;
+        let failure = match self.call(request).await {
+            Ok(_) => return self.end_commits(Ok(())),
+            Err(CoordinatorFailure::Lasting(error)) => return self.end_commits(Err(error)),
+            Err(CoordinatorFailure::Fenced) => return self.rejoin().await,
+            Err(CoordinatorFailure::StaleEpoch) => {
+                self.due = self.env.now();
+                "the member's epoch is outdated".into()
+            }
+            Err(CoordinatorFailure::Passing(why)) => {
+                self.committing.iter_mut().for_each(|(_, is_doubtful)| *is_doubtful = true);
+                why
+            }
+        };
+        if self.env.now() >= until {
+            self.end_commits(Err(self.coordinator.error(ErrorKind::TimedOut, &failure)));
+        }
+    }
+
+    fn end_commits(&mut self, outcome: Result<()>) {
+        let Some((commits, is_doubtful)) = self.committing.take() else { return };
+        let is_unknown = |error: &Error| is_doubtful || error.kind() == ErrorKind::Stopped;
+        let outcome = outcome.map_err(|error| if is_unknown(&error) { error.unknown() } else { error });
+        commits.done.send_replace(Some(outcome));
+    }
+}
+
+/// The task may also be dropped with its thread.
+impl Drop for GroupMemberTask {
+    fn drop(&mut self) {
+        self.end(&Error::stopped());
+    }
+}

@@ -1,0 +1,475 @@
+//! API for embedders: run a node inside your own process, and produce and consume records without a socket.
+//!
+//! ```no_run
+//! use highwater::{Config, Engine, Record, Start, Topic};
+//!
+//! let engine = Engine::start(Config::new("./data"))?;
+//! engine.ensure_topic(Topic::new("orders").partitions(8)).wait()?;
+//!
+//! let producer = engine.producer("orders").open()?;
+//! let at = producer.publish(Record::new("filled").key("o-17")).wait()?;
+//! println!("partition {}, offset {}", at.partition, at.offset);
+//!
+//! let mut consumer = engine.consumer("orders").from(Start::Earliest).open()?;
+//! for record in &consumer.next().wait()? {
+//!     println!("{:?}: {:?}", record.key(), record.value());
+//! }
+//! engine.stop()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! Every asynchronous operation can be awaited in any async runtime, or blocked on by a plain thread.
+//!
+//! A [`service`] is your replicated state machine, and a [`Protocol`] your own network protocol on the node's cores.
+
+mod advice;
+mod coalescing;
+mod connection;
+mod consumer;
+mod coordinator;
+mod events;
+mod group;
+mod handle_env;
+mod host;
+mod inbox;
+mod leader_calls;
+mod link;
+mod process;
+mod producer;
+mod protocol;
+mod queue;
+mod record;
+mod remote;
+mod remote_changes;
+mod remote_metadata;
+mod resident;
+mod rights;
+mod routes;
+pub mod service;
+mod serving;
+#[doc(hidden)]
+pub mod simulated;
+mod store;
+mod subscription;
+mod timer;
+mod topic;
+mod topic_changes;
+mod transaction;
+#[doc(hidden)]
+pub mod world;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use highwater_shards::ids::{NodeId, PartitionIndex, ShardId};
+use tokio::sync::{mpsc, watch};
+
+pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Result};
+#[doc(inline)]
+pub use crate::metadata::security::acl::{Operation, Resource};
+pub use consumer::{Consumer, ConsumerBuilder, Next, Start};
+pub use events::{Event, Events, NextChange};
+pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
+pub use highwater_shards::batch::Compression;
+pub use producer::{Delivery, Full, Placed, Producer, ProducerBuilder};
+pub use protocol::{Protocol, ProtocolLimits, Session, SessionHandle};
+pub use queue::{Job, Queue, QueueBuilder};
+pub use record::{Read, Record, Records};
+pub use remote::{Remote, RemoteBuilder};
+pub use resident::{AppendId, Caller, Calls, Core, Partition, ReadId, Resident};
+pub use serving::{OnCores, Serving};
+pub use store::{Changes, Store, Upcoming};
+pub use subscription::{KeyFilter, SharedRecord, Subscription};
+pub use topic::Topic;
+pub use transaction::Transaction;
+
+#[doc(hidden)]
+pub use record::fetched;
+
+use handle_env::{CHANGE_TIMEOUT, HandleEnv};
+use process::Process;
+use resident::AnyResidentQueues;
+use rights::HandleRights;
+use service::{Service, ServiceHandle};
+
+use crate::config::{Config, CoreClaims, LoadedConfig, Mode, Setting, Sources, check, check_values, load};
+use crate::error::{ExitStatus, Failure};
+use crate::handle::{block_on, block_on_for};
+use crate::metadata::request::{Reply, Request};
+use crate::runtime::boot::{Addresses, Node, boot_extended, plan_cores};
+use crate::runtime::{Command, NodeError, Snapshot, ask};
+
+/// Builds a node's configuration. It starts from the defaults and overrides individual keys.
+#[derive(Debug, Default)]
+pub struct EngineBuilder {
+    settings: Vec<Setting>,
+}
+
+impl EngineBuilder {
+    /// Returns a builder with the default settings, which configure a standalone node.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sets the data directory, which holds everything that the node stores.
+    #[must_use]
+    pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
+        self.settings.push(setting("storage.data_dir", path.into().display().to_string()));
+        self
+    }
+
+    /// Sets any key of the configuration, like the flag `--set`. `highwater config show-default` prints all keys.
+    ///
+    /// # Errors
+    /// When there is no such key, or the value is not valid for it.
+    pub fn set(mut self, key: &str, value: &str) -> Result<Self, Failure> {
+        self.settings.push(setting(key, value.to_owned()));
+        let sources = Sources { flags: self.settings.clone(), ..Sources::default() };
+        check_values(&sources).map_err(|problems| Failure::new(ExitStatus::Refused, problems.to_string()))?;
+        Ok(self)
+    }
+
+    fn load(&self) -> Result<LoadedConfig, Failure> {
+        let sources = Sources { flags: self.settings.clone(), ..Sources::default() };
+        load(&sources).map_err(|problems| Failure::new(ExitStatus::Refused, problems.to_string()))
+    }
+
+    /// Starts the node and waits until it can serve.
+    ///
+    /// # Errors
+    /// When the settings contradict each other, this machine cannot satisfy them, or the storage cannot be used.
+    pub fn start(self) -> Result<Engine, Failure> {
+        let mut loaded = self.load()?;
+        loaded.warnings.extend(loaded.config.log.ignored_when_embedded());
+        Engine::start(&loaded)
+    }
+}
+
+/// An engine's configuration: either a [`Config`] built by the program, or the result of [`load`].
+pub trait Settings {
+    /// Checks the configuration as a whole.
+    ///
+    /// # Errors
+    /// Fails if a value is invalid, or if values contradict each other.
+    fn checked(self) -> Result<LoadedConfig, Failure>;
+
+    /// Returns the program's extensions that run on the node's cores: custom protocols, per-core state and executors.
+    fn on_cores(&self) -> OnCores {
+        OnCores::default()
+    }
+}
+
+impl Settings for Config {
+    fn checked(self) -> Result<LoadedConfig, Failure> {
+        check(&self).map_err(|problems| Failure::new(ExitStatus::Refused, problems.to_string()))
+    }
+}
+
+impl Settings for &LoadedConfig {
+    fn checked(self) -> Result<LoadedConfig, Failure> {
+        Ok(self.clone())
+    }
+}
+
+fn setting(path: &str, value: String) -> Setting {
+    let flag = format!("{path}={value}");
+    Setting { path: path.to_owned(), value, flag }
+}
+
+/// A running node. Dropping it stops the node; any shutdown error is then only logged.
+#[derive(Debug)]
+pub struct Engine {
+    /// The running node. `None` once it has ended and its control thread was joined.
+    node: Option<Node>,
+    addresses: Addresses,
+    commands: mpsc::Sender<Command>,
+    ready: watch::Receiver<bool>,
+    env: Arc<HandleEnv>,
+    advice: Vec<String>,
+    resident: Option<AnyResidentQueues>,
+    /// Whether the topics of each of the program's services are there.
+    services: BTreeMap<String, watch::Receiver<Result<()>>>,
+    _claims: CoreClaims,
+}
+
+impl Engine {
+    /// Starts a node as configured and waits until it can serve.
+    ///
+    /// # Errors
+    /// See [`EngineBuilder::start`].
+    pub fn start(settings: impl Settings) -> Result<Self, Failure> {
+        let mut engine = Self::launch(settings)?;
+        match block_on(engine.ready()) {
+            true => Ok(engine),
+            false => Err(engine.join().err().unwrap_or(NodeError::ControlPanicked).into()),
+        }
+    }
+
+    /// Starts a node as configured, and returns before it can serve. A cluster node may wait indefinitely for other
+    /// nodes or for a leader. [`Engine::ready`] resolves when the node can serve.
+    ///
+    /// # Errors
+    /// See [`EngineBuilder::start`].
+    pub fn launch(settings: impl Settings) -> Result<Self, Failure> {
+        let on_cores = settings.on_cores();
+        Self::launch_with(&settings.checked()?, &on_cores)
+    }
+
+    #[doc(hidden)]
+    pub fn launch_with(loaded: &LoadedConfig, on_cores: &OnCores) -> Result<Self, Failure> {
+        for warning in &loaded.warnings {
+            highwater_base::warn!("{warning}");
+        }
+        let (plan, claims) = plan_cores(loaded)?;
+        highwater_base::info!(%plan, "starting");
+        let (extensions, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
+        let (node, incarnation) =
+            boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;
+        let client = Client { commands: node.commands.clone() };
+        let process = Arc::new(Process::with_node(node.gates.clone(), node.commands.clone(), incarnation));
+        if on_cores.uses_handles() || loaded.config.cluster.mode == Mode::Cluster {
+            process.start_threads();
+        }
+        let env = HandleEnv {
+            node: loaded.config.cluster.node_id,
+            images: node.images.clone(),
+            gates: node.gates.clone(),
+            client,
+            defaults: loaded.config.topic_defaults(),
+            world: process,
+            remote: None,
+        };
+        let env = Arc::new(env);
+        let services = on_cores.start(&hosts, &env, &node, &loaded.config);
+        Ok(Self {
+            env,
+            services,
+            addresses: node.addresses.clone(),
+            commands: node.commands.clone(),
+            ready: node.ready.clone(),
+            advice: advice::of(&loaded.config, &plan),
+            resident,
+            node: Some(node),
+            _claims: claims,
+        })
+    }
+
+    /// Resolves to true when the node can serve, and to false if the node ends first.
+    pub fn ready(&self) -> impl Future<Output = bool> + use<> {
+        let mut ready = self.ready.clone();
+        async move { ready.wait_for(|ready| *ready).await.is_ok() }
+    }
+
+    /// Like [`Engine::ready`], for a thread that blocks. Fails if the node ends first.
+    pub fn started(&self) -> Pending<()> {
+        let ready = self.ready();
+        Pending::new(async { ready.await.then_some(()).ok_or_else(Error::stopped) })
+    }
+
+    /// Returns the addresses on which the node listens.
+    pub fn addresses(&self) -> &Addresses {
+        &self.addresses
+    }
+
+    /// Returns a handle that sends requests to the node from any thread.
+    pub fn client(&self) -> Client {
+        Client { commands: self.commands.clone() }
+    }
+
+    /// Creates a topic, and waits until each of its partitions has a leader.
+    pub fn create_topic(&self, topic: Topic) -> Pending<()> {
+        topic_changes::create(&self.env, topic)
+    }
+
+    /// Deletes a topic with its records.
+    pub fn delete_topic(&self, name: &str) -> Pending<()> {
+        topic_changes::delete(&self.env, name)
+    }
+
+    /// Deletes the records of a partition before the offset `before`.
+    pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
+        topic_changes::trim(&self.env, topic, partition, before)
+    }
+
+    /// Returns the node that leads a partition, as far as this node knows.
+    pub fn leader(&self, topic: &str, partition: u32) -> Option<NodeId> {
+        self.env.image().topic(topic)?.partition(PartitionIndex(partition))?.leader
+    }
+
+    /// Opens a writer of transactions. An earlier one with this transactional id is ended, and its transaction aborted.
+    pub fn transaction(&self, id: &str) -> Pending<Transaction> {
+        Transaction::open(&self.env, id, HandleRights::ALL)
+    }
+
+    /// Returns a handle for calling a service, whichever nodes run it. If this program has added the service, this
+    /// blocks for up to 30 s while its topics are being created.
+    ///
+    /// # Errors
+    /// When there is no such service, or the cluster has too few nodes for its replicas so far.
+    pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
+        if let Some(mut created) = self.services.get(name).cloned() {
+            let is_final = |outcome: &Result<()>| {
+                outcome.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Exists)
+            };
+            block_on_for(&mut Box::pin(async { created.wait_for(is_final).await.is_ok() }), CHANGE_TIMEOUT);
+            created.borrow().clone()?;
+            self.env.image().topic(name).ok_or_else(|| service::deleted(name))?;
+        }
+        ServiceHandle::open(&self.env, name)
+    }
+
+    /// Creates a topic like [`Engine::create_topic`], unless it exists. An existing topic keeps its settings.
+    ///
+    /// The result comes when each partition has a leader, however long that takes. [`Pending::wait_for`] sets a limit.
+    pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
+        topic_changes::ensure(&self.env, topic)
+    }
+
+    /// Returns a builder for a [`Producer`] that writes to `topic`.
+    pub fn producer(&self, topic: &str) -> ProducerBuilder {
+        ProducerBuilder::new(&self.env, topic)
+    }
+
+    /// Returns a builder for a [`Consumer`] that reads `topic`.
+    pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
+        ConsumerBuilder::new(&self.env, topic)
+    }
+
+    /// Returns a builder for joining a [`Group`], whose members share the partitions of `topic`.
+    pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
+        GroupBuilder::new(&self.env, group, topic)
+    }
+
+    /// Returns the builder of a worker of the share group `group`, which takes the records of `topic` as jobs.
+    pub fn queue(&self, group: &str, topic: &str) -> QueueBuilder {
+        QueueBuilder::new(&self.env, group, topic)
+    }
+
+    /// Returns a handle for sending requests to your application's per-core `Resident` objects. Returns `None` unless
+    /// the node was started with [`Config::resident`].
+    pub fn resident<R: Resident>(&self) -> Option<Calls<R>> {
+        Calls::new(&self.env, self.resident.as_deref()?)
+    }
+
+    /// Returns a small key-value store for your application's own data. All nodes of the cluster share the store.
+    pub fn store(&self) -> Store {
+        Store(Arc::clone(&self.env))
+    }
+
+    /// Returns a stream that reports changes to the cluster's leaders, in-sync replicas, topics and nodes from now on.
+    pub fn events(&self) -> Events {
+        Events::new(&self.env)
+    }
+
+    /// Returns one recommendation for each process setting that slows or limits this node, such as a low limit on open
+    /// files.
+    pub fn advice(&self) -> &[String] {
+        &self.advice
+    }
+
+    /// Moves this node's replica of a partition to the shard `core`, while it serves. [`Cores::reserved`](crate::Cores)
+    /// keeps partitions on chosen shards for good.
+    pub fn move_to_core(&self, topic: &str, partition: u32, core: u16) -> Pending<()> {
+        let (client, name, index) =
+            (self.client(), format!("{topic}/{partition}"), PartitionIndex(partition));
+        let Some(partition) = self.env.image().topic(topic).map(|topic| topic.partition_id(index)) else {
+            return Pending::ready(Err(Error::no_topic(topic)));
+        };
+        Pending::begun(async move {
+            let moved = ask(&client.commands, |reply| Command::Move { partition, to: ShardId(core), reply });
+            let stays = |why| Error::new(ErrorKind::NotAvailable, format!("{name} stays on its core: {why}"));
+            moved.await.ok_or_else(Error::stopped)?.map_err(stays)
+        })
+    }
+
+    /// Returns the node's metrics in the text format of Prometheus, for a program that serves HTTP itself.
+    #[cfg(feature = "metrics")]
+    pub fn metrics(&self) -> Pending<String> {
+        let client = self.client();
+        Pending::new(async move {
+            let snapshot = client.snapshot().await.ok_or_else(Error::stopped)?;
+            Ok(crate::runtime::admin::metrics::render_now(&snapshot))
+        })
+    }
+
+    /// Resolves when the node ends without having been asked to stop, for example after a panic in a [`Resident`]. Its
+    /// ports and its data directory are free by then, and [`Engine::stop`] returns the reason.
+    pub fn ended(&self) -> impl Future<Output = ()> + use<> {
+        let mut ready = self.ready.clone();
+        async move { while ready.changed().await.is_ok() {} }
+    }
+
+    /// Stops the node. The node flushes its logs, answers the requests that it has accepted, and then closes its
+    /// connections.
+    ///
+    /// # Errors
+    /// When the node had already ended, or did not stop cleanly. The error says why.
+    pub fn stop(mut self) -> Result<(), NodeError> {
+        // A node that has ended takes no commands, so this may fail; `join` returns why the node ended.
+        let _ = block_on(self.commands.send(Command::Stop));
+        self.join()
+    }
+
+    /// Stops the node like [`Engine::stop`], without blocking the calling thread.
+    pub fn shutdown(self) -> Pending<()> {
+        let (done, outcome) = Pending::channel(Error::stopped);
+        // If no thread can be started, the engine is dropped, which stops it on this one.
+        let _ = std::thread::Builder::new().name("engine-stop".into()).spawn(move || {
+            // Nobody has to wait for the outcome.
+            let _ = done.send(self.stop().map_err(Error::from));
+        });
+        outcome
+    }
+
+    fn join(&mut self) -> Result<(), NodeError> {
+        match self.node.take() {
+            Some(node) => node.control.join().unwrap_or(Err(NodeError::ControlPanicked)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        if self.node.is_some() {
+            // A node that has ended takes no commands.
+            let _ = block_on(self.commands.send(Command::Stop));
+            if let Err(error) = self.join() {
+                highwater_base::error!(%error, "the node did not stop cleanly");
+            }
+        }
+    }
+}
+
+/// Sends requests to a running node.
+#[derive(Clone, Debug)]
+pub struct Client {
+    #[doc(hidden)]
+    pub commands: mpsc::Sender<Command>,
+}
+
+impl Client {
+    /// Sends a request, such as one that creates topics or changes settings. Returns `None` if the node has ended.
+    pub async fn ask(&self, request: Request) -> Option<Reply> {
+        ask(&self.commands, |reply| Command::Request { request, reply }).await
+    }
+
+    /// Does the same as [`Client::ask`] but blocks the calling thread.
+    pub fn ask_blocking(&self, request: Request) -> Option<Reply> {
+        block_on(self.ask(request))
+    }
+
+    /// Returns the node's metadata and counters, or `None` if the node has ended.
+    pub async fn snapshot(&self) -> Option<Snapshot> {
+        ask(&self.commands, |reply| Command::Snapshot { reply }).await
+    }
+
+    /// Does the same as [`Client::snapshot`] but blocks the calling thread.
+    pub fn snapshot_blocking(&self) -> Option<Snapshot> {
+        block_on(self.snapshot())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,300 @@
+//! One connection, as a protocol's tasks see it. It belongs to the core that has accepted it.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::fmt;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake as _};
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::ids::ConnId;
+use tokio::sync::oneshot;
+
+use super::inbound::InboundBuffer;
+use super::outbound::OutboundBuffer;
+use super::wakes::SessionWaker;
+use super::{ProtocolCoreState, SessionHandle, TIME_MAX};
+use crate::api::handle_env::HandleEnv;
+use crate::api::rights::HandleRights;
+use crate::api::subscription::SubscriberOutput;
+use crate::handle::{Error, ErrorKind, Result};
+use crate::metadata::security::login::{LoginCheck, Verdict};
+
+const ANONYMOUS: &str = "ANONYMOUS";
+
+/// A task ends with whether the connection is to be closed.
+pub(super) type SessionTask = Pin<Box<dyn Future<Output = bool>>>;
+
+/// One client's connection. Clones refer to the same one, and any task of its core may send through them.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Session {
+    pub(super) shared: Rc<SessionState>,
+    /// Whether the user's ACLs apply to the handles that this returns.
+    pub(super) enforces_acls: bool,
+}
+
+pub(super) struct SessionState {
+    pub core: Rc<ProtocolCoreState>,
+    pub env: Arc<HandleEnv>,
+    pub waker: Arc<SessionWaker>,
+    peer: SocketAddr,
+    user: RefCell<String>,
+    pub rights: RefCell<HandleRights>,
+    pub inbound: RefCell<InboundBuffer>,
+    pub outbound: RefCell<OutboundBuffer>,
+    /// Tasks that were not polled yet. `None` once the connection is closed.
+    pub spawned: RefCell<Option<Vec<SessionTask>>>,
+    pub logins: RefCell<Vec<(LoginCheck, oneshot::Sender<Verdict>)>>,
+    pub keep_alive: Cell<Option<Duration>>,
+    is_disconnected: Cell<bool>,
+    /// Whether the task that is being polled waits for a frame that will never come.
+    is_starved: Cell<bool>,
+    handle: OnceCell<SessionHandle>,
+}
+
+impl SessionState {
+    pub fn is_disconnected(&self) -> bool {
+        self.is_disconnected.get() || self.handle.get().is_some_and(SessionHandle::wants_disconnect)
+    }
+
+    /// Takes the frames of other threads for as long as there is room.
+    pub fn forward_handle(&self) {
+        let (Some(handle), mut outbound) = (self.handle.get(), self.outbound.borrow_mut()) else { return };
+        while outbound.has_room() && handle.forward(&mut outbound) {}
+    }
+
+    /// Takes the last frames of other threads.
+    pub fn close_handle(&self) {
+        self.handle.get().into_iter().for_each(|handle| handle.close(&mut self.outbound.borrow_mut()));
+    }
+
+    pub fn close_output(&self) {
+        self.outbound.borrow_mut().close();
+        self.close_handle();
+    }
+}
+
+impl SubscriberOutput for SessionState {
+    fn poll_written(&self, cx: &Context<'_>) -> Poll<bool> {
+        let written = self.outbound.borrow_mut().poll_written(cx);
+        if written.is_pending() {
+            self.waker.request_flush();
+        }
+        written
+    }
+}
+
+pub(super) fn disconnected() -> Error {
+    Error::new(ErrorKind::Disconnected, "the client has gone")
+}
+
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the session of {}", self.shared.peer)
+    }
+}
+
+impl Session {
+    pub(super) fn new(
+        core: &Rc<ProtocolCoreState>,
+        env: &Arc<HandleEnv>,
+        conn: ConnId,
+        peer: SocketAddr,
+        waker: Arc<SessionWaker>,
+    ) -> Self {
+        let shared = SessionState {
+            core: Rc::clone(core),
+            env: Arc::clone(env),
+            waker,
+            peer,
+            user: RefCell::new(ANONYMOUS.into()),
+            rights: RefCell::new(HandleRights::of(&[ANONYMOUS.into()], peer.ip(), &core.context.security)),
+            inbound: RefCell::new(InboundBuffer::new(core, conn)),
+            outbound: RefCell::new(OutboundBuffer::new(core)),
+            spawned: RefCell::new(Some(Vec::new())),
+            logins: RefCell::default(),
+            keep_alive: Cell::new(None),
+            is_disconnected: Cell::new(false),
+            is_starved: Cell::new(false),
+            handle: OnceCell::new(),
+        };
+        Self { shared: Rc::new(shared), enforces_acls: true }
+    }
+
+    /// Returns the client's address.
+    pub fn peer(&self) -> SocketAddr {
+        self.shared.peer
+    }
+
+    /// Returns the next frame, or `None` after the client's last. Unless the protocol is raw, it comes without the four
+    /// bytes of its length. One task at a time may wait for it, and may give that up without losing a frame.
+    pub async fn next_frame(&self) -> Option<Bytes> {
+        let frame = poll_fn(|cx| self.shared.inbound.borrow_mut().poll_frame(cx)).await;
+        self.shared.waker.request_flush();
+        frame
+    }
+
+    /// Like [`Self::next_frame`], but after the last frame the task that waits here is dropped. The connection is closed
+    /// when the session's other tasks have ended too.
+    pub async fn frame(&self) -> Bytes {
+        if let Some(frame) = self.next_frame().await {
+            return frame;
+        }
+        self.shared.is_starved.set(true);
+        std::future::pending().await
+    }
+
+    /// Sends a frame, as an answer or unasked, whether there is [room](Self::room) or not. A client that leaves twice
+    /// `kafka.unsent_bytes_max` unread is disconnected.
+    pub fn send(&self, frame: &[u8]) {
+        self.send_shared(frame, &Bytes::new());
+    }
+
+    /// Like [`Self::send`], for one frame of `head` and `body`. A body of 4 KiB or more is not copied.
+    pub fn send_shared(&self, head: &[u8], body: &Bytes) {
+        let mut outbound = self.shared.outbound.borrow_mut();
+        // This thread may have sent through the handle before.
+        self.shared.handle.get().into_iter().for_each(|handle| _ = handle.forward(&mut outbound));
+        outbound.push(head, body);
+        self.shared.waker.request_flush();
+    }
+
+    /// Whether the client has read enough for one more frame of any size. Frames that were sent since this task last
+    /// waited count as unread, so judge a client by [`Self::keeps_up`].
+    pub fn has_room(&self) -> bool {
+        self.shared.outbound.borrow().has_room()
+    }
+
+    /// Like [`Self::has_room`], but first gives the socket 20 ms to make room. After a `false` it does not wait again
+    /// before there has been room.
+    pub async fn keeps_up(&self) -> bool {
+        poll_fn(|cx| self.shared.poll_written(cx)).await
+    }
+
+    /// Waits until [`Self::has_room`]. A session that does so before each frame never loses a client for being slow.
+    ///
+    /// # Errors
+    /// When the client is gone.
+    pub async fn room(&self) -> Result<()> {
+        poll_fn(|cx| self.shared.outbound.borrow_mut().poll_room(cx))
+            .await
+            .then_some(())
+            .ok_or_else(disconnected)
+    }
+
+    /// Whether nothing reaches the client any more.
+    pub fn is_closed(&self) -> bool {
+        self.shared.outbound.borrow().is_broken
+    }
+
+    /// Closes the connection at once. Its tasks are dropped, and so is what they have sent and the client has not read.
+    pub fn disconnect(&self) {
+        self.shared.is_disconnected.set(true);
+        self.shared.waker.request_flush();
+    }
+
+    /// Disconnects the client once it has sent no frame for `time`. A frame that waits for the session keeps it alive.
+    pub fn keep_alive(&self, time: Option<Duration>) {
+        self.shared.keep_alive.set(time.map(|time| time.clamp(Duration::from_millis(1), TIME_MAX)));
+        self.shared.waker.request_flush();
+    }
+
+    /// Returns a handle with which other cores and threads send to this connection.
+    pub fn handle(&self) -> SessionHandle {
+        let open = || {
+            let SessionState { waker, core, outbound, .. } = &*self.shared;
+            let handle = SessionHandle::new(Arc::clone(waker).into(), core.limits.unsent_bytes);
+            if self.is_closed() {
+                handle.close(&mut outbound.borrow_mut());
+            }
+            // Like any task, this keeps the connection open behind the client's last frame.
+            let watched = handle.clone();
+            self.spawn(async move {
+                watched.closed().await;
+                Ok(())
+            });
+            handle
+        };
+        self.shared.handle.get_or_init(open).clone()
+    }
+
+    /// Runs a task beside the session's other ones. The connection is closed if it fails.
+    pub fn spawn(&self, task: impl Future<Output = Result<()>> + 'static) {
+        self.add_task(task, false);
+    }
+
+    pub(super) fn add_task(&self, task: impl Future<Output = Result<()>> + 'static, is_main: bool) {
+        let (session, mut task) = (self.clone(), Box::pin(task));
+        let watched = poll_fn(move |cx| {
+            session.shared.is_starved.set(false);
+            match task.as_mut().poll(cx) {
+                Poll::Ready(outcome) => Poll::Ready(
+                    outcome.inspect_err(|error| session.report("failed", error)).is_err() || is_main,
+                ),
+                Poll::Pending if session.shared.is_starved.get() => Poll::Ready(false),
+                Poll::Pending => Poll::Pending,
+            }
+        });
+        if let Some(spawned) = &mut *self.shared.spawned.borrow_mut() {
+            spawned.push(Box::pin(watched));
+        }
+        self.shared.waker.wake_by_ref();
+    }
+
+    /// Counts and logs why the connection ends.
+    pub(super) fn report(&self, event: &'static str, why: impl fmt::Display) {
+        self.count(event, 1);
+        highwater_base::debug!("the connection of a client at {} is closed: {why}", self.peer());
+    }
+
+    /// Adds to the metric `highwater_protocol_events_total` with this `event`.
+    pub fn count(&self, event: &'static str, amount: usize) {
+        self.shared.core.count(event, amount);
+    }
+
+    /// Checks a password against the node's users. From then on, that user's ACLs apply.
+    ///
+    /// # Errors
+    /// When the user or the password is wrong.
+    pub async fn log_in(&self, user: &str, password: &str) -> Result<()> {
+        if self.shared.spawned.borrow().is_none() {
+            return Err(disconnected());
+        }
+        let (done, verdict) = oneshot::channel();
+        let check = LoginCheck::Password { user: user.into(), password: password.into() };
+        self.shared.logins.borrow_mut().push((check, done));
+        self.shared.waker.request_flush();
+        match verdict.await {
+            Ok(Verdict::Accepted { user, .. }) => {
+                self.set_user(&[user]);
+                Ok(())
+            }
+            Ok(Verdict::Rejected(why)) => Err(Error::new(ErrorKind::Denied, why)),
+            _ => Err(Error::new(ErrorKind::NotAvailable, "the node cannot check a password now; try again")),
+        }
+    }
+
+    pub(super) fn set_user(&self, spellings: &[String]) {
+        self.shared.rights.replace(HandleRights::of(
+            spellings,
+            self.peer().ip(),
+            &self.shared.core.context.security,
+        ));
+        self.shared.user.replace(spellings[0].clone());
+    }
+
+    /// Returns the user of the login or of the client's certificate, or `ANONYMOUS`.
+    pub fn user(&self) -> String {
+        self.shared.user.borrow().clone()
+    }
+
+    /// Waits, without holding up the core.
+    pub async fn sleep(&self, time: Duration) {
+        self.shared.env.sleep(time.min(TIME_MAX)).await;
+    }
+}

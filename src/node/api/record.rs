@@ -1,0 +1,323 @@
+//! Records: what a producer publishes, and what a consumer reads.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use highwater_shards::batch::{self, BatchHeader, BatchWriter};
+use highwater_shards::ids::{LeaderEpoch, Offset, ProducerId, TopicId};
+use highwater_shards::mail::ReadOut;
+use highwater_shards::transaction::Aborted;
+use highwater_shards::transaction::ledger::CommittedFilter;
+
+use crate::handle::{Error, ErrorKind, Result};
+use crate::kafka::messages::fetch::PartitionData;
+
+/// Maximum size of the decompressed records of one batch, in bytes.
+const BATCH_BYTES_MAX: usize = 1 << 30;
+
+/// A record to publish. It borrows its key, value and headers. The producer copies them once, into the outgoing batch.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Record<'a> {
+    pub(super) key: Option<&'a [u8]>,
+    pub(super) value: Option<&'a [u8]>,
+    pub(super) headers: Vec<(&'a [u8], Option<&'a [u8]>)>,
+    pub(super) partition: Option<u32>,
+    pub(super) timestamp_ms: Option<i64>,
+}
+
+impl<'a> Record<'a> {
+    /// Returns a record with this value.
+    pub fn new(value: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
+        Self { value: Some(value.as_ref()), ..Self::default() }
+    }
+
+    /// Returns a tombstone: a record without a value, which deletes `key` from a compacted topic.
+    pub fn tombstone(key: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
+        Self { key: Some(key.as_ref()), ..Self::default() }
+    }
+
+    /// Sets the key. Records with the same key go to the same partition. Keys map to partitions as in Kafka's Java
+    /// client.
+    #[must_use]
+    pub fn key(mut self, key: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
+        self.key = Some(key.as_ref());
+        self
+    }
+
+    /// Adds a header. A name may occur several times.
+    #[must_use]
+    pub fn header(mut self, name: &'a str, value: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
+        self.headers.push((name.as_bytes(), Some(value.as_ref())));
+        self
+    }
+
+    /// Sets the partition. By default the key determines it, and records without a key rotate over all partitions.
+    #[must_use]
+    pub fn partition(mut self, partition: u32) -> Self {
+        self.partition = Some(partition);
+        self
+    }
+
+    /// Sets the record's timestamp, in ms since 1970. The default is the current time.
+    #[must_use]
+    pub fn timestamp_ms(mut self, timestamp_ms: i64) -> Self {
+        self.timestamp_ms = Some(timestamp_ms);
+        self
+    }
+
+    /// Returns the size of the record's content, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        let headers = self.headers.iter().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len) + 10);
+        self.key.map_or(0, <[u8]>::len) + self.value.map_or(0, <[u8]>::len) + headers.sum::<usize>() + 32
+    }
+
+    /// Returns a size that a batch with this record has at least, without compression.
+    pub(super) fn batch_bytes_min(&self) -> usize {
+        self.bytes() + batch::HEADER_BYTES - 25 - 8 * self.headers.len()
+    }
+
+    /// Adds the record to a batch. `now_ms` is the default timestamp.
+    pub(super) fn write(&self, batch: &mut BatchWriter, now_ms: i64) {
+        batch.push(self.timestamp_ms.unwrap_or(now_ms), self.key, self.value, &self.headers);
+    }
+
+    pub(super) fn into_owned(self) -> OwnedRecord {
+        let owned = |bytes: &[u8]| bytes.to_vec();
+        OwnedRecord {
+            key: self.key.map(owned),
+            value: self.value.map(owned),
+            headers: self.headers.iter().map(|(name, value)| (name.to_vec(), value.map(owned))).collect(),
+            partition: self.partition,
+            timestamp_ms: self.timestamp_ms,
+        }
+    }
+}
+
+/// An owned copy of a record, kept while the producer's buffer is full.
+pub(super) struct OwnedRecord {
+    key: Option<Vec<u8>>,
+    value: Option<Vec<u8>>,
+    headers: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    partition: Option<u32>,
+    timestamp_ms: Option<i64>,
+}
+
+impl OwnedRecord {
+    pub fn borrow(&self) -> Record<'_> {
+        Record {
+            key: self.key.as_deref(),
+            value: self.value.as_deref(),
+            headers: self.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect(),
+            partition: self.partition,
+            timestamp_ms: self.timestamp_ms,
+        }
+    }
+}
+
+/// Returns the batches and the aborted transactions of a Fetch response. Drops a truncated last batch.
+pub fn fetched(data: &PartitionData) -> ReadOut {
+    let mut fetched = data.records.clone().unwrap_or_default();
+    let mut batches = Vec::new();
+    while let Ok(header) = batch::parse_header(&fetched)
+        && fetched.len() >= header.len as usize
+    {
+        batches.push(fetched.split_to(header.len as usize));
+    }
+    let aborted = data.aborted_transactions.iter().flatten().map(|txn| Aborted {
+        first: Offset::from_wire(txn.first_offset).unwrap_or_default(),
+        producer: ProducerId(txn.producer_id.cast_unsigned()),
+    });
+    let mut aborted: Vec<_> = aborted.collect();
+    aborted.sort_unstable();
+    ReadOut { records: batches, aborted, ..ReadOut::default() }
+}
+
+/// A consumer group as the reader of one topic.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct GroupTopic {
+    pub group: Arc<str>,
+    pub topic: TopicId,
+    /// Names one member's reading of the records' partition, which ends when it loses the partition or reads it again.
+    pub reading: u128,
+}
+
+/// Records from one read of one partition. They share memory with the log.
+#[derive(Clone)]
+pub struct Records {
+    topic: Arc<str>,
+    high_watermark: Offset,
+    partition: u32,
+    /// The header and the decompressed records of each batch.
+    batches: Vec<(BatchHeader, Bytes)>,
+    /// The requested start offset; the first batch may also hold earlier records.
+    pub(super) from: Offset,
+    /// The offset after the last record.
+    pub(super) next: Offset,
+    /// Whether compaction has removed records between `from` and `next`.
+    pub(super) has_holes: bool,
+    /// The leader epochs of the batches that were read, each with the offset of its first one.
+    pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
+    /// The group whose member has read the records, and so may commit them.
+    pub(super) read_by: Option<GroupTopic>,
+}
+
+impl fmt::Debug for Records {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "records {} to {} of partition {}", self.from, self.next, self.partition)
+    }
+}
+
+impl Records {
+    /// Wraps the batches of a log read, and filters out transaction markers and aborted transactions.
+    #[doc(hidden)]
+    pub fn new(topic: &Arc<str>, partition: u32, from: Offset, read: ReadOut) -> Result<Self> {
+        let damaged = |why: String| {
+            Error::new(
+                ErrorKind::Damaged,
+                format!("records of partition {partition} from offset {from} on: {why}"),
+            )
+        };
+        let (mut batches, mut next) = (Vec::with_capacity(read.records.len()), from);
+        let (mut has_holes, mut epochs) = (false, Vec::<(LeaderEpoch, Offset)>::new());
+        let mut filter = CommittedFilter::new(&read.aborted);
+        for bytes in read.records {
+            let header = batch::parse_header(&bytes).map_err(|why| damaged(why.to_string()))?;
+            let base = header.base().ok_or_else(|| damaged("a batch has no offset".into()))?;
+            has_holes |= base > next || u64::from(header.records) < header.offsets();
+            let epoch = LeaderEpoch::from_wire(header.leader_epoch);
+            epochs.extend(
+                epoch.filter(|epoch| epochs.last().is_none_or(|(last, _)| last != epoch)).zip(Some(next)),
+            );
+            next = next.max(base.plus(header.offsets()));
+            if !filter.delivers(&header) {
+                continue;
+            }
+            let mut unpacked = Vec::new();
+            let plain = batch::plain_records(&header, &bytes, BATCH_BYTES_MAX, &mut unpacked)
+                .map_err(|why| damaged(why.to_string()))?;
+            let is_part = header.attributes.compression() == Some(batch::Compression::None);
+            let plain = if is_part { bytes.slice_ref(plain) } else { Bytes::from(unpacked) };
+            batches.push((header, plain));
+        }
+        let (topic, high_watermark) = (Arc::clone(topic), read.high_watermark);
+        Ok(Self { topic, high_watermark, partition, batches, from, next, has_holes, epochs, read_by: None })
+    }
+
+    /// Whether there is nothing to deliver: the read was empty, or held only transaction markers and aborted records.
+    pub(super) fn has_nothing_to_deliver(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    /// Returns the size of the decompressed batches.
+    pub(super) fn bytes(&self) -> usize {
+        self.batches.iter().map(|(_, plain)| plain.len()).sum()
+    }
+
+    pub(super) fn batches(&self) -> &[(BatchHeader, Bytes)] {
+        &self.batches
+    }
+
+    /// Returns the name of the topic that the records are from.
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the offset after the last record that was committed when these were read.
+    pub fn high_watermark(&self) -> u64 {
+        self.high_watermark.0
+    }
+
+    /// Returns the index of the partition that the records are from.
+    pub fn partition(&self) -> u32 {
+        self.partition
+    }
+
+    /// Returns the offset after the last record, where the next read starts.
+    pub fn next_offset(&self) -> u64 {
+        self.next.0
+    }
+
+    /// Returns the records in order.
+    pub fn iter(&self) -> impl Iterator<Item = Read<'_>> {
+        self.batches.iter().flat_map(move |(header, plain)| {
+            let base = header.base().unwrap_or_default();
+            let records = batch::Records::new(header, plain).map_while(std::result::Result::ok);
+            let read = move |record: batch::Record<'_>| base.plus(u64::from(record.offset_delta));
+            records.filter(move |record| read(*record) >= self.from).map(move |record| Read {
+                partition: self.partition,
+                offset: read(record).0,
+                timestamp_ms: header.timestamp_ms(record.timestamp_delta_ms),
+                record,
+                memory: plain,
+            })
+        })
+    }
+}
+
+impl<'a> IntoIterator for &'a Records {
+    type Item = Read<'a>;
+    type IntoIter = Box<dyn Iterator<Item = Read<'a>> + 'a>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        Box::new(self.iter())
+    }
+}
+
+/// A record that was read.
+#[derive(Clone, Copy)]
+pub struct Read<'a> {
+    partition: u32,
+    offset: u64,
+    timestamp_ms: i64,
+    record: batch::Record<'a>,
+    memory: &'a Bytes,
+}
+
+impl fmt::Debug for Read<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "record {} of partition {}", self.offset, self.partition)
+    }
+}
+
+impl<'a> Read<'a> {
+    /// Returns the index of the record's partition.
+    pub fn partition(&self) -> u32 {
+        self.partition
+    }
+
+    /// Returns the record's offset in its partition.
+    pub fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Returns the record's timestamp, in ms since 1970.
+    pub fn timestamp_ms(&self) -> i64 {
+        self.timestamp_ms
+    }
+
+    /// Returns the key, if the record has one.
+    pub fn key(&self) -> Option<&'a [u8]> {
+        self.record.key
+    }
+
+    /// Returns the value, or `None` for a tombstone.
+    pub fn value(&self) -> Option<&'a [u8]> {
+        self.record.value
+    }
+
+    /// Returns the value as reference-counted `Bytes`, without a copy. The result can outlive the [`Records`].
+    pub fn value_bytes(&self) -> Option<Bytes> {
+        self.record.value.map(|value| self.share(value))
+    }
+
+    /// Returns a part of this record without a copy.
+    pub(super) fn share(&self, part: &[u8]) -> Bytes {
+        self.memory.slice_ref(part)
+    }
+
+    /// Returns the names and values of the headers, in the order in which they were added.
+    pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + use<'a> {
+        self.record.headers()
+    }
+}

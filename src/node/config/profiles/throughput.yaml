@@ -1,0 +1,1 @@
+../../../../tuning/throughput.yaml

@@ -1,0 +1,827 @@
+//! Runs the node's peer connections and metadata log, and joins the node to its cluster. On the metadata leader, it
+//! also manages the Raft membership. A standalone node uses the same code without peers.
+//!
+//! This code runs on the control core, inside the `LocalSet` of its runtime. It never waits for a peer:
+//! requests to other nodes run in tasks of their own, and their results come back as [`TaskResult`].
+
+pub(super) mod balancer;
+mod calls;
+mod discovery;
+mod gossip;
+mod kafka;
+mod lease;
+mod members;
+mod orders;
+mod quorum;
+mod roll_call;
+mod streams;
+mod transactions;
+mod transport;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use highwater_shards::ids::{NodeId, ShardId};
+use highwater_shards::reactor::handover::ToDriver;
+use highwater_shards::time::Instant;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Interval, MissedTickBehavior};
+
+use self::balancer::{BalancerDriver, BalancerSetup};
+use self::gossip::{GossipDriver, GossipSetup};
+pub use self::gossip::{GossipView, KeyChange, KeySecret, MemberInfo};
+pub use self::kafka::KafkaRoute;
+pub(crate) use self::kafka::NodeClient;
+use self::lease::PendingLeaseCalls;
+use self::members::MembershipDriver;
+pub use self::orders::Order;
+pub(in crate::runtime) use self::transport::PeersSetup;
+use super::NodeError;
+use crate::control::balancing::BalanceMode;
+use crate::control::forming::wire::JoinAnswer;
+use crate::control::forming::{
+    self, CallId, ClusterId, FormationState, Forming, FormingConfig, Founders, IdentityQueryResult, Member,
+    NodeIdentityReport, OtherClusters, Output, RollCall,
+};
+use crate::control::lease::LeaseDurations;
+use crate::control::liveness::{GossipStateChange, Hint};
+use crate::control::membership::change::{Change, MembershipChangeError, MembershipChangeResult};
+use crate::control::{self, ProposalId, membership};
+use crate::metadata::command::Entry;
+use crate::metadata::image::{Endpoint, Image, Incarnation};
+use crate::metadata::request::{Reply, Request};
+use crate::net::Incoming;
+use crate::net::auth::{PeerIdentity, VERSION};
+use crate::net::peers::{ForeignMember, KafkaStream, Peers, Registration, Stream};
+use crate::net::stats::NetStats;
+use crate::raft::{self, AdminError, NoNetwork, Raft, RaftConfig, RaftError, RaftStats, Status};
+use crate::runtime::fronts::Fronts;
+
+/// Interval between two runs of the periodic cluster tasks. These tasks check whether the Raft membership should
+/// change, renew this node's partition leadership lease, and call absent nodes.
+const CHECK_INTERVAL: Duration = forming::CALL_INTERVAL;
+/// Capacity of the channel on which background tasks report their results. A task waits if the channel is full.
+const TASK_RESULTS_MAX: usize = 256;
+
+/// The RPC type code for fetching another node's statistics for the admin page.
+pub(in crate::runtime) const CALL_QUERY: u16 = 0x0340;
+
+/// The settings for forming or joining a cluster.
+pub(in crate::runtime) struct ClusterSetup {
+    /// This node, with its advertised address.
+    pub member: Member,
+    pub incarnation: Incarnation,
+    pub may_vote: bool,
+    pub seeds: Vec<Endpoint>,
+    /// The desired number of Raft voters. If `None`, the number is derived from the size of the cluster.
+    pub voters: Option<u32>,
+    pub raft: RaftConfig,
+    pub storage: raft::Storage,
+    /// The setup of peer connections. `None` for a standalone node.
+    pub peers: Option<PeersSetup>,
+    /// The cluster that the node is already in, with its founding members. `None` if it is in no cluster.
+    pub formed: Option<(ClusterId, Founders)>,
+    /// The only cluster that the node may join, because it has partition logs of that cluster.
+    pub cluster_to_rejoin: Option<ClusterId>,
+    pub balancer: BalancerSetup,
+    pub shards: u16,
+    pub seed: u64,
+}
+
+pub(in crate::runtime) struct ClusterDriver {
+    member: Member,
+    may_vote: bool,
+    /// Endpoints of the configured seeds, sorted by host and port.
+    seeds: Vec<Endpoint>,
+    voters: Option<u32>,
+    peers: Option<Peers>,
+    /// `None` for a standalone node.
+    pub balancer: Option<Rc<BalancerDriver>>,
+    calls: Option<mpsc::Receiver<Incoming>>,
+    /// Answers [`CALL_QUERY`]. `None` in a build without the admin page.
+    on_query: Option<Box<dyn Fn(Incoming)>>,
+    /// Receives the streams that shards of other nodes open.
+    streams: Option<mpsc::Receiver<Stream>>,
+    /// Receives the Kafka connections that other nodes open.
+    kafka: Option<mpsc::Receiver<KafkaStream>>,
+    /// Receives the nodes whose ports are closed.
+    closed_ports: Option<mpsc::Receiver<NodeId>>,
+    /// Receives the members of other clusters that this node meets.
+    foreign_members: Option<mpsc::Receiver<ForeignMember>>,
+    /// The shard that got the last Kafka connection.
+    kafka_shard: ShardId,
+    /// The number of pending connection attempts to remote shards, for each local shard.
+    dials: Vec<TaskSlots>,
+    /// The node registrations from the cluster metadata, as last passed to `peers`.
+    registered: Vec<(NodeId, Registration)>,
+    state: ClusterPhase,
+    /// The reason why this node has not formed or joined a cluster yet.
+    waits_for: String,
+    result_sender: mpsc::Sender<TaskResult>,
+    task_result: mpsc::Receiver<TaskResult>,
+    /// Passes operator requests, such as reload, to the program that runs this node. `None` if the program does not
+    /// accept such requests.
+    program: Option<mpsc::Sender<Order>>,
+    /// Counts the transaction calls in flight, keyed by `(target node, is_marker)`. Calls that write transaction
+    /// markers have their own limit.
+    txn_calls: std::collections::BTreeMap<(NodeId, bool), TaskSlots>,
+    pin: ControlAffinity,
+}
+
+enum ClusterPhase {
+    Forming {
+        forming: Box<Forming>,
+        start: RaftStartParams,
+    },
+    /// The node has found its cluster, and the cluster's id is being made durable.
+    Persisting {
+        cluster: ClusterId,
+        founders: Founders,
+        start: RaftStartParams,
+    },
+    Running(Box<JoinedCluster>),
+    Stopped,
+}
+
+/// Startup parameters of the metadata log.
+struct RaftStartParams {
+    config: RaftConfig,
+    storage: raft::Storage,
+    gossip: Option<GossipSetup>,
+    incarnation: Incarnation,
+}
+
+struct JoinedCluster {
+    raft: Raft,
+    events: mpsc::Receiver<raft::Event>,
+    incarnation: Incarnation,
+    cluster: ClusterId,
+    founders: Founders,
+    members: MembershipDriver,
+    tick: Interval,
+    gossip: Option<GossipDriver>,
+    leases: PendingLeaseCalls,
+    roll_call: RollCall,
+    other_clusters: OtherClusters,
+}
+
+/// The control thread's CPU affinity: `to` is its pinned core, and `anywhere` is all cores that the process may use.
+#[derive(Clone)]
+pub(in crate::runtime) struct ControlAffinity {
+    pub to: Option<usize>,
+    pub anywhere: rustix::thread::CpuSet,
+}
+
+impl ControlAffinity {
+    /// Unpins the control thread. Threads that it starts after this call may run on any core.
+    fn unpin(&self) {
+        if self.to.is_some() {
+            // If this is not allowed, such a thread shares the core of the control thread, which is slower but works.
+            let _ = rustix::thread::sched_setaffinity(None, &self.anywhere);
+        }
+    }
+
+    /// Pins the calling thread to the CPU core chosen for the control thread, if any.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the CPU affinity.
+    pub fn hold(&self) -> Result<(), NodeError> {
+        let Some(core) = self.to else { return Ok(()) };
+        let mut set = rustix::thread::CpuSet::new();
+        set.set(core);
+        rustix::thread::sched_setaffinity(None, &set).map_err(|e| {
+            NodeError::Resources(format!("the control core cannot be pinned to core {core}: {e}"))
+        })
+    }
+}
+
+/// An event returned by [`ClusterDriver::next`].
+pub(in crate::runtime) enum RaftOrClusterEvent {
+    /// An event of the metadata log, which the control loop handles itself.
+    Raft(raft::Event),
+    /// An event to pass to [`ClusterDriver::handle`].
+    Cluster(ClusterEvent),
+}
+
+pub(in crate::runtime) enum ClusterEvent {
+    Call(Incoming),
+    Stream(Stream),
+    Kafka(KafkaStream),
+    TaskResult(TaskResult),
+    Hint(Hint),
+    PortClosed(NodeId),
+    ForeignMember(ForeignMember),
+    Timer,
+    Tick,
+}
+
+/// The result of a task that sends requests to other nodes.
+pub(in crate::runtime) enum TaskResult {
+    TxnCalled {
+        id: control::TxnCallId,
+        result: crate::metadata::transactions::TxnResult,
+    },
+    SeedsAnswered {
+        call: CallId,
+        from: Result<Vec<IdentityQueryResult>, String>,
+    },
+    JoinAnswered {
+        call: CallId,
+        answer: Result<JoinAnswer, String>,
+    },
+    /// The result of connecting a local shard to a shard on another node. `stream` is `None` if connecting failed.
+    Dialed {
+        from: ShardId,
+        node: NodeId,
+        shard: ShardId,
+        stream: Option<Stream>,
+    },
+    /// This node announced itself and its address to the cluster, and received this answer.
+    Announced(JoinAnswer),
+    RollCallEnded {
+        at: Endpoint,
+        answered_as: Option<NodeId>,
+    },
+    /// A change of the Raft members, or of a node's metadata, has succeeded or failed.
+    Members(membership::Input),
+    /// The leader of the metadata log granted the lease that this node requested at `asked`.
+    LeaseGranted {
+        asked: Instant,
+    },
+}
+
+/// An action that the control loop has to carry out.
+pub(in crate::runtime) enum ClusterEffect {
+    Input(control::Input),
+    /// Tell the failure detector that the node's port is closed.
+    PortClosed(NodeId),
+    /// Tell the control core that these nodes have just founded a cluster that is to balance itself.
+    Founded(Vec<NodeId>),
+    /// Persist the node's cluster identity, then call [`ClusterDriver::start_raft`].
+    PersistIdentity {
+        cluster: ClusterId,
+        founders: Founders,
+    },
+    Request {
+        request: Request,
+        reply: oneshot::Sender<Reply>,
+    },
+    ToDriver {
+        shard: ShardId,
+        message: ToDriver<Fronts>,
+    },
+}
+
+/// The state of the cluster as this node sees it, for operators and metrics.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterView {
+    /// The reason why the node has not formed or joined a cluster yet.
+    pub forming: Option<String>,
+    pub raft: Option<(Status, RaftStats)>,
+    /// Counters of the connections to other nodes. `None` for a standalone node.
+    pub net: Option<NetStats>,
+    /// The members as gossip sees them. `None` for a standalone node, and while the node is in no cluster.
+    pub gossip: Option<GossipView>,
+}
+
+/// Callback that delivers the result of a change to its requester.
+pub(in crate::runtime) type OnChanged = Box<dyn FnOnce(MembershipChangeResult)>;
+
+impl ClusterDriver {
+    /// Starts the connections to peers. [`Self::begin`] then starts the metadata log.
+    pub fn new(setup: ClusterSetup, pin: ControlAffinity) -> Result<Self, NodeError> {
+        let ClusterSetup { member, incarnation, may_vote, mut seeds, shards, seed, .. } = setup;
+        seeds.sort_unstable_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
+        let (mut handle, mut calls, mut streams, mut gossip) = (None, None, None, None);
+        let (mut kafka, mut closed_ports) = (None, None);
+        if let Some(setup) = setup.peers {
+            let me = PeerIdentity {
+                node: member.node,
+                disk: member.disk,
+                cluster: None,
+                incarnation,
+                version: VERSION,
+            };
+            let (peers, incoming, setup) =
+                setup.start(me, seed).map_err(|e| NodeError::Resources(e.to_string()))?;
+            gossip = Some(setup);
+            kafka = Some(peers.take_kafka());
+            closed_ports = Some(peers.take_closed_ports());
+            streams = Some(peers.take_streams(shards));
+            (handle, calls) = (Some(peers), Some(incoming));
+        }
+        let (result_sender, task_result) = mpsc::channel(TASK_RESULTS_MAX);
+        let start = RaftStartParams { config: setup.raft, storage: setup.storage, gossip, incarnation };
+        let state = match setup.formed {
+            Some((cluster, founders)) => ClusterPhase::Persisting { cluster, founders, start },
+            None => {
+                let config = FormingConfig { member: member.clone(), seeds: seeds.clone(), seed };
+                let forming = Forming::new(config).only_into(setup.cluster_to_rejoin);
+                let forming = if may_vote { forming } else { forming.joins_only() };
+                ClusterPhase::Forming { forming: Box::new(forming), start }
+            }
+        };
+        Ok(Self {
+            balancer: handle.clone().map(|peers| BalancerDriver::start(member.node, peers, setup.balancer)),
+            foreign_members: handle.as_ref().map(Peers::take_foreign_members),
+            member,
+            may_vote,
+            seeds,
+            voters: setup.voters,
+            peers: handle,
+            calls,
+            on_query: None,
+            streams,
+            kafka,
+            closed_ports,
+            kafka_shard: ShardId(0),
+            dials: (0..shards).map(|_| TaskSlots::default()).collect(),
+            registered: Vec::new(),
+            state,
+            waits_for: "it has just started".into(),
+            result_sender,
+            task_result,
+            program: None,
+            txn_calls: Default::default(),
+            pin,
+        })
+    }
+
+    /// Starts the metadata log if the node is in a cluster. Otherwise starts the search for a cluster. The search
+    /// advances as the caller handles the events from [`Self::next`].
+    pub async fn begin(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
+        match &self.state {
+            ClusterPhase::Persisting { .. } => self.start_raft().await,
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
+    pub async fn next(&mut self, now: impl Fn() -> Instant) -> RaftOrClusterEvent {
+        let Self { calls, streams, kafka, closed_ports, foreign_members, task_result, state, .. } = self;
+        let call = async {
+            tokio::select! {
+                call = recv_or_pending(calls) => ClusterEvent::Call(call),
+                member = recv_or_pending(foreign_members) => ClusterEvent::ForeignMember(member),
+            }
+        };
+        let stream = async {
+            tokio::select! {
+                stream = recv_or_pending(streams) => ClusterEvent::Stream(stream),
+                stream = recv_or_pending(kafka) => ClusterEvent::Kafka(stream),
+            }
+        };
+        let task_result = async { task_result.recv().await.expect("this node holds a sender itself") };
+        let event = match state {
+            ClusterPhase::Running(running) => tokio::select! {
+                event = running.events.recv() => {
+                    let ended = || raft::Event::Failed(RaftError::Fatal("its tasks have ended".into()));
+                    return RaftOrClusterEvent::Raft(event.unwrap_or_else(ended));
+                }
+                call = call => call,
+                stream = stream => stream,
+                task_result = task_result => ClusterEvent::TaskResult(task_result),
+                hint = next_gossip_hint(&mut running.gossip) => ClusterEvent::Hint(hint),
+                node = recv_or_pending(closed_ports) => ClusterEvent::PortClosed(node),
+                _ = running.tick.tick() => ClusterEvent::Tick,
+            },
+            ClusterPhase::Forming { forming, .. } => {
+                let wait = forming.poll_timeout().map(|at| at.since(now()));
+                let timer = async {
+                    match wait {
+                        Some(wait) => tokio::time::sleep(wait).await,
+                        None => std::future::pending().await,
+                    }
+                };
+                tokio::select! {
+                    call = call => call,
+                    stream = stream => stream,
+                    task_result = task_result => ClusterEvent::TaskResult(task_result),
+                    () = timer => ClusterEvent::Timer,
+                }
+            }
+            ClusterPhase::Persisting { .. } | ClusterPhase::Stopped => tokio::select! {
+                call = call => call,
+                stream = stream => stream,
+                task_result = task_result => ClusterEvent::TaskResult(task_result),
+            },
+        };
+        RaftOrClusterEvent::Cluster(event)
+    }
+
+    pub fn handle(
+        &mut self,
+        now: Instant,
+        happened: ClusterEvent,
+        image: &Image,
+    ) -> Result<Vec<ClusterEffect>, NodeError> {
+        match happened {
+            ClusterEvent::Call(call) => self.on_call(now, call, image),
+            ClusterEvent::Stream(stream) => Ok(vec![streams::on_stream(stream)]),
+            ClusterEvent::Kafka(stream) => Ok(vec![self.on_kafka(stream)]),
+            ClusterEvent::TaskResult(task_result) => self.on_task_result(now, task_result, image),
+            ClusterEvent::Timer => self.form(now, forming::Input::Timeout),
+            ClusterEvent::Hint(hint) => Ok(self.on_hint(hint, image)),
+            ClusterEvent::PortClosed(node) => Ok(self.on_port_closed(node, image)),
+            ClusterEvent::ForeignMember(member) => {
+                self.on_foreign_member(now, member);
+                Ok(Vec::new())
+            }
+            ClusterEvent::Tick => {
+                self.call_absent(image);
+                Ok(self.check_members_and_renew_lease(image))
+            }
+        }
+    }
+
+    /// Runs two periodic duties:
+    /// - Checks for dead nodes and needed Raft membership changes.
+    /// - Requests renewal of the lease under which this node leads partitions.
+    ///
+    /// Also call this as soon as the metadata leader changes. The lease must be renewed before it expires, and the new
+    /// leader should notice quickly if the old leader died.
+    pub fn check_members_and_renew_lease(&mut self, image: &Image) -> Vec<ClusterEffect> {
+        let mut effects = self.check_members(image);
+        effects.extend(self.renew_lease().map(ClusterEffect::Input));
+        effects
+    }
+
+    fn on_task_result(
+        &mut self,
+        now: Instant,
+        task_result: TaskResult,
+        image: &Image,
+    ) -> Result<Vec<ClusterEffect>, NodeError> {
+        match task_result {
+            TaskResult::SeedsAnswered { call, from } => self.form(now, forming::Input::Heard { call, from }),
+            TaskResult::JoinAnswered { call, answer } => {
+                self.form(now, forming::Input::JoinAnswered { call, answer })
+            }
+            TaskResult::Dialed { from, node, shard, stream } => {
+                Ok(vec![streams::on_dialed(from, node, shard, stream)])
+            }
+            TaskResult::Announced(answer) => match (answer, &self.state) {
+                (JoinAnswer::Refused(why), ClusterPhase::Running(running)) => {
+                    Err(NodeError::Forming(forming::Fatal::Refused { cluster: running.cluster, why }))
+                }
+                _ => Ok(Vec::new()),
+            },
+            TaskResult::RollCallEnded { at, answered_as } => {
+                if let ClusterPhase::Running(running) = &mut self.state {
+                    running.roll_call.handle_call_ended(&at, answered_as);
+                }
+                Ok(Vec::new())
+            }
+            TaskResult::Members(input) => match &mut self.state {
+                ClusterPhase::Running(running) => Ok(running.members.handle(image, input)),
+                _ => Ok(Vec::new()),
+            },
+            TaskResult::TxnCalled { id, result } => {
+                Ok(vec![ClusterEffect::Input(control::Input::TxnCalled { id, result })])
+            }
+            TaskResult::LeaseGranted { asked } => {
+                Ok(vec![ClusterEffect::Input(control::Input::Leased { asked })])
+            }
+        }
+    }
+
+    /// Passes one input to the state machine that forms a cluster, and carries out its outputs.
+    fn form(&mut self, now: Instant, input: forming::Input) -> Result<Vec<ClusterEffect>, NodeError> {
+        let ClusterPhase::Forming { forming, .. } = &mut self.state else { return Ok(Vec::new()) };
+        forming.handle(now, input);
+        let outputs: Vec<Output> = std::iter::from_fn(|| forming.poll_output()).collect();
+        let mut effects = Vec::new();
+        for output in outputs {
+            match output {
+                Output::Ask { call, seed } => self.ask(call, seed),
+                Output::Join { call, node, at, cluster } => {
+                    highwater_base::info!(
+                        "joining cluster {cluster} through node {node} at {}",
+                        forming::show(&at)
+                    );
+                    self.ask_to_join(call, node, at);
+                }
+                Output::Waiting(what) => {
+                    highwater_base::warn!("in no cluster yet: {what}");
+                    self.waits_for = what;
+                }
+                Output::Found { cluster, founders } => {
+                    highwater_base::info!(
+                        "founding cluster {cluster} together with all {} seeds",
+                        founders.members().len()
+                    );
+                    effects.push(self.keep(cluster, founders));
+                }
+                Output::Joined { cluster, founders } => {
+                    highwater_base::info!("joined cluster {cluster}");
+                    effects.push(self.keep(cluster, founders));
+                }
+                Output::Fatal(fatal) => return Err(NodeError::Forming(fatal)),
+            }
+        }
+        Ok(effects)
+    }
+
+    fn keep(&mut self, cluster: ClusterId, founders: Founders) -> ClusterEffect {
+        let ClusterPhase::Forming { start, .. } = std::mem::replace(&mut self.state, ClusterPhase::Stopped)
+        else {
+            unreachable!("only who forms comes into a cluster")
+        };
+        self.state = ClusterPhase::Persisting { cluster, founders: founders.clone(), start };
+        ClusterEffect::PersistIdentity { cluster, founders }
+    }
+
+    /// Starts the metadata log. Call this once the node's cluster identity is durable.
+    pub async fn start_raft(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
+        let ClusterPhase::Persisting { cluster, founders, start } =
+            std::mem::replace(&mut self.state, ClusterPhase::Stopped)
+        else {
+            unreachable!("the log starts once, when the cluster is known")
+        };
+        let RaftStartParams { config, storage, gossip, incarnation } = start;
+        let election_timeout = config.election_min;
+        let is_new = storage.is_new();
+        self.pin.unpin();
+        let started = match &self.peers {
+            Some(peers) => {
+                peers.set_cluster(cluster);
+                for founder in founders.members() {
+                    peers.set_peer(founder.node, founder.at.clone());
+                }
+                Raft::start(config, storage, peers.clone()).await
+            }
+            None => Raft::start(config, storage, NoNetwork).await,
+        };
+        self.pin.hold()?;
+        let (raft, events) = started?;
+        let mut effects = vec![ClusterEffect::Input(control::Input::ClusterId(cluster.to_string().into()))];
+        // Only founders create the log. Any other node gets it from the log's leader.
+        if is_new && founders.get(self.member.node).is_some_and(|founder| founder.disk == self.member.disk) {
+            let mode = self.balancer.as_ref().map(|balancer| balancer.setup.config.get().mode);
+            if matches!(mode, Some(None | Some(BalanceMode::On))) {
+                effects.push(ClusterEffect::Founded(
+                    founders.members().iter().map(|member| member.node).collect(),
+                ));
+            }
+            let members = founders.members().iter().map(|member| (member.node, calls::raft_member(member)));
+            match raft.initialize(&members.collect()).await {
+                Ok(()) | Err(AdminError::Initialized) => {}
+                Err(error) => return Err(NodeError::Raft(RaftError::Fatal(error.to_string()))),
+            }
+        }
+        let status = raft.status();
+        let others = status.members.keys().filter(|node| **node != self.member.node).count();
+        if self.peers.is_none() && others > 0 {
+            return Err(NodeError::NotAlone { cluster: cluster.to_string(), others });
+        }
+        let mut tick = tokio::time::interval(CHECK_INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let members = MembershipDriver::new(
+            self.member.clone(),
+            self.voters,
+            election_timeout,
+            raft.clone(),
+            self.result_sender.clone(),
+        );
+        let gossip = gossip
+            .map(|setup| GossipDriver::start(setup, self.member.node, incarnation, cluster, &self.seeds));
+        let gossip = gossip.transpose()?;
+        let leases = PendingLeaseCalls::new(LeaseDurations::of(election_timeout).lease);
+        let running = JoinedCluster {
+            raft,
+            events,
+            incarnation,
+            cluster,
+            founders,
+            members,
+            tick,
+            gossip,
+            leases,
+            roll_call: RollCall::new(&self.member, &self.seeds),
+            other_clusters: OtherClusters::default(),
+        };
+        self.state = ClusterPhase::Running(Box::new(running));
+        self.announce();
+        Ok(effects)
+    }
+
+    /// Proposes an entry for the metadata log. Panics if Raft has not started on this node. That cannot happen in
+    /// practice, because a node proposes only after it has learned of a leader.
+    pub fn propose(&self, proposal: ProposalId, entry: &Entry) {
+        match &self.state {
+            ClusterPhase::Running(running) => running.raft.propose(proposal, entry),
+            _ => unreachable!("nobody leads a log that has not started"),
+        }
+    }
+
+    /// Handles an operator's request to change the cluster, or forwards it to the leader.
+    pub fn change(
+        &mut self,
+        now: Instant,
+        change: Change,
+        image: &Image,
+        reply: OnChanged,
+    ) -> Result<Vec<ClusterEffect>, NodeError> {
+        let mut effects = Vec::new();
+        match (&mut self.state, &self.peers, change) {
+            (_, None, _) => reply(Err(MembershipChangeError::refused(
+                "this node is standalone (`cluster.mode: standalone`)",
+            ))),
+            (ClusterPhase::Forming { .. }, _, Change::JoinThrough(at)) => {
+                reply(Ok(format!(
+                    "asking {} to let this node join; `highwater cluster status` shows when it has joined",
+                    forming::show(&at)
+                )));
+                effects = self.form(now, forming::Input::JoinThrough(at))?;
+            }
+            (ClusterPhase::Forming { .. } | ClusterPhase::Persisting { .. } | ClusterPhase::Stopped, ..) => {
+                reply(Err(MembershipChangeError::not_now("this node is in no cluster yet")));
+            }
+            (ClusterPhase::Running(running), _, Change::JoinThrough(_)) => {
+                reply(Err(MembershipChangeError::refused(format!(
+                    "this node is in cluster {} already",
+                    running.cluster
+                ))));
+            }
+            (ClusterPhase::Running(running), Some(peers), change) => {
+                let leader = running.raft.status().leader;
+                // The request needs a leader, whose election may be waiting for this very node.
+                if let Change::Replace(node) | Change::RemoveByForce(node) = change {
+                    running.raft.declare_lost(node);
+                }
+                match leader {
+                    Some(leader) if leader == self.member.node => {
+                        effects = running.members.change(image, &change, reply);
+                    }
+                    Some(leader) => calls::forward_change(peers.clone(), leader, change, reply),
+                    None => reply(Err(MembershipChangeError::not_now(
+                        "there is no metadata leader at the moment",
+                    ))),
+                }
+            }
+        }
+        Ok(effects)
+    }
+
+    /// Updates the addresses of the Raft members. On the leader, also checks whether the membership should change.
+    fn check_members(&mut self, image: &Image) -> Vec<ClusterEffect> {
+        let ClusterPhase::Running(running) = &mut self.state else { return Vec::new() };
+        if let Some(gossip) = &mut running.gossip {
+            gossip.add_seeds_from(image);
+            gossip.check_keys();
+        }
+        let Some(peers) = &self.peers else { return Vec::new() };
+        running.members.tell_peers(peers);
+        running.members.handle(image, membership::Input::Look)
+    }
+
+    /// Handles a hint from gossip about another node. If that node is reported dead, the metadata leader immediately
+    /// checks whether the node still responds. If the dead node is the leader itself, the other nodes try to elect a
+    /// new leader without waiting for their election timeout.
+    fn on_hint(&mut self, hint: Hint, image: &Image) -> Vec<ClusterEffect> {
+        let is_gone = matches!(hint.sign, GossipStateChange::Died | GossipStateChange::Left);
+        #[cfg(feature = "quic")]
+        if let Some(peers) = &self.peers {
+            // Any sign of one incarnation shows that the earlier ones have ended.
+            peers.close_quic(hint.node, Incarnation(hint.incarnation.0.saturating_sub(u64::from(!is_gone))));
+        }
+        let mut effects = vec![ClusterEffect::Input(control::Input::Hint(hint))];
+        if is_gone {
+            if let ClusterPhase::Running(running) = &self.state {
+                running.members.on_gone(hint.node);
+            }
+            effects.extend(self.check_members(image));
+        }
+        effects
+    }
+
+    /// Replaces a metadata leader whose process has ended, and has the leader fence any such node.
+    fn on_port_closed(&mut self, node: NodeId, image: &Image) -> Vec<ClusterEffect> {
+        if let ClusterPhase::Running(running) = &mut self.state {
+            running.members.on_port_closed(node);
+        }
+        let mut effects = vec![ClusterEffect::PortClosed(node)];
+        if image.serves(node) {
+            effects.extend(self.check_members(image));
+        }
+        effects
+    }
+
+    /// Changes the gossip keys of this node only.
+    pub fn change_keys(&mut self, change: KeyChange) -> Result<String, String> {
+        if self.peers.is_none() {
+            return Err("this node is standalone (`cluster.mode: standalone`)".into());
+        }
+        let ClusterPhase::Running(running) = &mut self.state else {
+            return Err("this node is in no cluster yet".into());
+        };
+        running.gossip.as_mut().expect("a node with peers gossips").change_keys(change)
+    }
+
+    /// Transfers the leadership of the metadata log when this node begins to stop, so that the other nodes need not
+    /// wait for an election timeout.
+    pub fn on_stop(&mut self) {
+        if let ClusterPhase::Running(running) = &mut self.state {
+            running.members.transfer_raft_leadership();
+        }
+    }
+
+    /// Announces that this node has stopped, so that other nodes need not wait for failure detection.
+    pub fn leave(&mut self) {
+        if let ClusterPhase::Running(running) = &mut self.state
+            && let Some(gossip) = &mut running.gossip
+        {
+            gossip.leave();
+        }
+    }
+
+    fn who(&self) -> Option<NodeIdentityReport> {
+        match &self.state {
+            ClusterPhase::Forming { forming, .. } => Some(forming.who()),
+            ClusterPhase::Running(running) => Some(NodeIdentityReport {
+                member: self.member.clone(),
+                seeds: self.seeds.clone(),
+                standing: FormationState::Formed {
+                    cluster: running.cluster,
+                    founders: running.founders.clone(),
+                },
+            }),
+            ClusterPhase::Persisting { .. } | ClusterPhase::Stopped => None,
+        }
+    }
+
+    /// Describes the voters that the metadata log waits for, if it does.
+    pub fn waits_for_voters(&self) -> Option<String> {
+        let ClusterPhase::Running(running) = &self.state else { return None };
+        running.raft.waits_for()
+    }
+
+    pub fn view(&self) -> ClusterView {
+        let net = self.peers.as_ref().map(Peers::stats);
+        match &self.state {
+            ClusterPhase::Running(running) => ClusterView {
+                forming: None,
+                raft: Some((running.raft.settled_status(), running.raft.stats())),
+                net,
+                gossip: running.gossip.as_ref().map(GossipDriver::view),
+            },
+            _ => ClusterView { forming: Some(self.waits_for.clone()), net, ..ClusterView::default() },
+        }
+    }
+
+    /// Stops the metadata log and the connections to peers. Events of the log are discarded from then on.
+    pub async fn shutdown(mut self) {
+        if let ClusterPhase::Running(running) = std::mem::replace(&mut self.state, ClusterPhase::Stopped) {
+            let JoinedCluster { raft, mut events, .. } = *running;
+            // The state machine may still deliver entries after the group has stopped.
+            tokio::task::spawn_local(async move { while events.recv().await.is_some() {} });
+            raft.shutdown().await;
+        }
+        if let Some(peers) = &self.peers {
+            peers.close();
+            // QUIC needs a turn to tell the other nodes.
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Waits for the next message. Waits forever if there is no channel, or if all of its senders are gone.
+async fn recv_or_pending<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {
+    if let Some(from) = from
+        && let Some(next) = from.recv().await
+    {
+        return next;
+    }
+    std::future::pending().await
+}
+
+/// Waits until gossip reports a change in some node's state. Never returns if `gossip` is `None`.
+async fn next_gossip_hint(gossip: &mut Option<GossipDriver>) -> Hint {
+    match gossip {
+        Some(gossip) => gossip.next().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Counts running tasks, to limit their number. A task holds a [`TaskSlot`] while it runs.
+#[derive(Clone, Default)]
+struct TaskSlots(Rc<Cell<usize>>);
+
+struct TaskSlot(Rc<Cell<usize>>);
+
+impl TaskSlots {
+    fn take(&self, max: usize) -> Option<TaskSlot> {
+        if self.0.get() >= max {
+            return None;
+        }
+        self.0.set(self.0.get() + 1);
+        Some(TaskSlot(Rc::clone(&self.0)))
+    }
+}
+
+impl Drop for TaskSlot {
+    fn drop(&mut self) {
+        self.0.set(self.0.get() - 1);
+    }
+}

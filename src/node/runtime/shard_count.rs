@@ -1,0 +1,83 @@
+//! Fits the default number of shards to the limits of the process. A small container sees all cores of a large host.
+
+use rustix::process::{Resource, getrlimit};
+
+use crate::config::{Config, CoreError, CorePlan, Cores, HostCpus, Memory, memory_limit};
+
+/// The descriptors that a shard needs for its ring, its listeners, its journal and the fewest segments.
+const SHARD_DESCRIPTORS: u64 = 32;
+
+/// `None` means no limit.
+#[derive(Clone, Copy)]
+pub(super) struct ProcessLimits {
+    memory_bytes: Option<u64>,
+    open_files: Option<u64>,
+}
+
+impl ProcessLimits {
+    pub fn of_process() -> Self {
+        // The start raises the soft limit to the hard one.
+        Self { memory_bytes: memory_limit(), open_files: getrlimit(Resource::Nofile).maximum }
+    }
+
+    /// Returns an error message if even the smallest node would wait for descriptors for ever.
+    pub fn too_few_files(self) -> Option<String> {
+        let least = 2 * SHARD_DESCRIPTORS;
+        let limit = self.open_files.filter(|limit| *limit < least)?;
+        Some(format!(
+            "the process may open {limit} files, and a node needs {least}: raise `ulimit -n` or `LimitNOFILE=`"
+        ))
+    }
+}
+
+/// Plans the cores. If the default number of shards would exceed a limit, the node takes half as many as fit, which
+/// leaves the other half to partitions and clients.
+pub(super) fn plan(config: &Config, host: &HostCpus, limits: ProcessLimits) -> Result<CorePlan, CoreError> {
+    let plan = CorePlan::resolve(&config.cores, host)?;
+    let by_memory = Memory::plan(config, limits.memory_bytes, 1).shards_max() as u64;
+    let by_files = limits.open_files.unwrap_or(u64::MAX) / SHARD_DESCRIPTORS;
+    let (most, limit) = (by_memory, "memory").min((by_files, "open files"));
+    let is_chosen = config.cores.shards.is_some() || config.cores.shard_count.is_some();
+    let by_cores = plan.shards.len();
+    if is_chosen || by_cores as u64 <= most.max(1) {
+        return Ok(plan);
+    }
+    let count = u32::try_from(most / 2).expect("it is below the number of cores").max(1);
+    highwater_base::info!(
+        "running {count} shards instead of {by_cores} because of the limit on {limit}: raise it to use all cores"
+    );
+    CorePlan::resolve(&Cores { shard_count: Some(count), ..config.cores.clone() }, host)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shards(config: &Config, cores: u16, mib: u64, open_files: Option<u64>) -> usize {
+        plan(config, &HostCpus::of(cores), ProcessLimits { memory_bytes: Some(mib << 20), open_files })
+            .unwrap()
+            .shards
+            .len()
+    }
+
+    #[test]
+    fn a_small_container_on_a_large_host_gets_shards_that_fit() {
+        let config = Config::default();
+        assert_eq!(shards(&config, 128, 1024, None), 23);
+        assert_eq!(shards(&config, 128, 65_536, Some(1024)), 16);
+        for mib in 54..3000 {
+            let fits = |count| Memory::plan(&config, Some(mib << 20), count).too_little().is_none();
+            let count = shards(&config, 128, mib, None);
+            assert!(fits(count), "{count} shards in {mib} MiB");
+            assert_eq!(count == 127, fits(127), "a node that fits keeps its shards, at {mib} MiB");
+        }
+    }
+
+    #[test]
+    fn what_is_configured_wins() {
+        let mut config = Config { memory_bytes: Some(256 << 20), ..Config::default() };
+        assert_eq!(shards(&config, 128, 65_536, None), 5);
+        config.cores.shard_count = Some(100);
+        assert_eq!(shards(&config, 128, 1024, Some(1024)), 100);
+    }
+}

@@ -1,0 +1,177 @@
+//! Creates the settings with which the shards of a node are started.
+
+use std::collections::BTreeSet;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_shards::handoff::{HandoffNote, ShardPlacements};
+use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::log::storage::budgets::Budgets;
+use highwater_shards::log::storage::claims::check_homes;
+use highwater_shards::log::storage::{OwnedPartitions, StorageConfig};
+use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
+use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
+use highwater_shards::shard::{BoxedHost, Fairness, Shard, ShardConfig};
+use highwater_shards::tier::Histories;
+
+use super::data_dir::DataDir;
+use super::fronts::{Fronts, ShardExtensions};
+use super::{NodeError, data_dir_reader, listeners};
+use crate::config::{Config, CorePlan, Memory, memory_limit};
+use crate::kafka::{Kafka, KafkaConfig};
+use crate::metadata::declarations::PRODUCER_ID_EXPIRY_MS;
+use crate::metadata::image::Image;
+
+/// Maximum number of requests in flight per connection.
+const IN_FLIGHT_MAX: usize = 256;
+/// Maximum number of operations that one shard has in flight to other shards.
+const REMOTE_OPS_MAX: usize = 65_536;
+/// The bulk that one turn of a shard's loop appends. Checking and copying it takes about a quarter of a millisecond.
+const TURN_BYTES: usize = 512 << 10;
+const HISTORIES: Histories<Arc<Image>> = Histories {
+    of: |view, partition| view.tiered(partition),
+    changed: |old, new| new.histories_changed_since(old),
+};
+
+pub(super) fn shard_setups(
+    config: &Config,
+    plan: &CorePlan,
+    data_dir: &DataDir,
+    (image, arrivals): (&Image, &[(PartitionId, HandoffNote)]),
+    extensions: &ShardExtensions,
+) -> Result<Vec<ShardSetup<Shard<Fronts>>>, NodeError> {
+    let count = plan.shards.len();
+    let memory = Memory::plan(config, memory_limit(), count);
+    let budgets = budgets(config, count, data_dir.disk_bytes());
+    let config = &memory.bound(config);
+    let fitted = config.storage.fitted(count, data_dir.disk_bytes());
+    let (file, most) = (fitted.journal_file_bytes, fitted.journal_bytes_max_of_shard(count));
+    highwater_base::info!(
+        "journals: {} MiB of disk at once, in files of {} MiB, and up to {} MiB under load",
+        (2 * file * count as u64) >> 20,
+        file >> 20,
+        (most * count as u64) >> 20
+    );
+    let stored = ShardPlacements::new(image.local_shards().collect(), arrivals.iter().cloned().collect());
+    let replicas = |partition| {
+        let own = image.partition(partition).filter(|state| state.replicas.contains(&config.cluster.node_id));
+        own.map_or(0, |state| state.replicas.len())
+    };
+    let shards = u16::try_from(count).expect("the plan is bounded by its keys");
+    let homes =
+        Arc::new(check_homes(stored, shards, &mut data_dir_reader::DataDirReader(data_dir), replicas));
+    let moves_partitions = count > 1 && config.cores.balance.unwrap_or(extensions.are_movable());
+    let moves_clients = count > 1 && config.cores.balance != Some(false);
+    let kafka = &config.kafka;
+    let bounded = |bytes: u64| u32::try_from(bytes).unwrap_or(u32::MAX);
+    let link = LinkConfig {
+        frame_bytes_max: bounded(kafka.request_bytes_max),
+        connections_max: kafka.connections_max,
+        connection_idle: kafka.connection_idle,
+        ..LinkConfig::default()
+    };
+    let spin = match config.cores.spin {
+        None => Spin::Auto,
+        Some(time) => Spin::Micros(u32::try_from(time.as_micros()).unwrap_or(u32::MAX)),
+    };
+    let front = KafkaConfig {
+        node: config.cluster.node_id,
+        listeners: listeners::of_sessions(config),
+        security: config.security.clients.of_sessions(entropy()?),
+        auto_create_topics: kafka.auto_create_topics,
+        auto_create_partitions: config.auto_create_partitions(),
+        topic_defaults: config.topic_defaults(),
+        request_bytes_max: usize::try_from(kafka.request_bytes_max).unwrap_or(usize::MAX),
+        fetch_bytes_max: bounded(kafka.fetch_bytes_max),
+        transaction_timeout_ms_max: kafka.transaction_timeout_ms_max,
+        offset_metadata_max: config.cluster.client_limits.offset_metadata_bytes_max as usize,
+        described: config.broker_settings(),
+        ..KafkaConfig::default()
+    };
+    let producer_expiry = config.cluster.client_limits.producer_id_expiration;
+    let scrub_interval = config.storage.scrub_interval;
+    let mut fairness = Fairness::default();
+    fairness.turn_bytes = TURN_BYTES;
+    fairness.disk_window_bytes = config.storage.disk_window_bytes.map(|bytes| bounded(bytes) as usize);
+    let mut owned = vec![BTreeSet::new(); count];
+    for (&partition, shard) in &homes.placed {
+        if let Some(owned) = owned.get_mut(usize::from(shard.0)) {
+            owned.insert(partition);
+        }
+    }
+    let mut setups = Vec::with_capacity(count);
+    for ((number, core), owned) in (0..).zip(&plan.shards).zip(owned) {
+        let shard = ShardId(number);
+        let mut storage = fitted.of_shard(shard, count, u64::from_ne_bytes(entropy()?));
+        storage.journal.batch_bytes_max = config.storage.batch_bytes_max() as usize;
+        storage.unmoved_bytes_max = storage.unmoved_bytes_max.max(2 * storage.journal.batch_bytes_max as u64);
+        memory.bound_storage(&mut storage);
+        // The shards hold each other to the node's rates.
+        storage.compaction_bytes_per_second = config.storage.compaction_bytes_per_second_of_shard(1);
+        let shard_config = ShardConfig {
+            node: config.cluster.node_id,
+            shard,
+            storage: StorageConfig { owned: OwnedPartitions::Listed(Arc::new(owned)), ..storage },
+            unsent_bytes_max: usize::try_from(kafka.unsent_bytes_max).unwrap_or(usize::MAX),
+            in_flight_max: IN_FLIGHT_MAX,
+            remote_ops_max: REMOTE_OPS_MAX,
+            replication: config.replication_of_shard(1, u64::from_ne_bytes(entropy()?)),
+        };
+        let (front, own, homes, budgets) =
+            (front.clone(), extensions.protocols.clone(), Arc::clone(&homes), budgets.clone());
+        let host = extensions.host.clone();
+        let mut listen = listeners::of_shard(config, number);
+        let for_kafka = u8::try_from(listen.len()).expect("the keys allow few listeners");
+        listen.extend(own.iter().filter_map(|protocol| protocol.address).map(Listen::Shared));
+        setups.push(ShardSetup {
+            shard,
+            core: core.map(|core| usize::from(core.0)),
+            journal_dir: data_dir.journal_of(shard),
+            partitions_dir: data_dir.partitions(),
+            open_files_max: config.storage.open_files_max_of_shard(count),
+            listen,
+            link,
+            spin,
+            kernel_use: KernelUse::default(),
+            make: Box::new(move || {
+                let fronts =
+                    Fronts::new(Kafka::new(front).within(memory.of_requests()), for_kafka, &own, shard);
+                let host = host.map(|make| Box::new(make(shard)) as BoxedHost<Fronts>);
+                let shard = Shard::new(shard_config, fronts).with_host(host).with_histories(HISTORIES);
+                if count > 1 { shard.with_budgets(&budgets) } else { shard }
+                    .with_homes(homes)
+                    .with_moves(moves_partitions, moves_clients)
+                    .with_producer_expiry(producer_expiry)
+                    .with_agreed_producer_expiry(|view| {
+                        view.agreed_as(PRODUCER_ID_EXPIRY_MS).map(Duration::from_millis)
+                    })
+                    .with_repair(scrub_interval)
+                    .with_fairness(fairness)
+                    .within(memory.of_connections())
+                    .with_producer_bytes_max(memory.of_producers())
+            }),
+        });
+    }
+    Ok(setups)
+}
+
+fn budgets(config: &Config, shards: usize, disk_bytes: Option<u64>) -> Budgets {
+    let memory = Memory::plan(config, memory_limit(), 1);
+    let mut whole = memory.bound(config).storage.fitted(shards, disk_bytes).of_shard(ShardId(0), 1, 0);
+    memory.bound_storage(&mut whole);
+    Budgets::new(u16::try_from(shards).expect("the plan is bounded by its keys"), whole)
+}
+
+/// Returns an error unless the shard stopped cleanly.
+pub(super) fn check_exit(shard: ShardId, exit: ShardExit) -> Result<(), NodeError> {
+    match exit {
+        ShardExit::Stopped => Ok(()),
+        ShardExit::Fatal(reason) => Err(NodeError::Shard { shard, reason }),
+        ShardExit::Panicked => Err(NodeError::ShardPanicked { shard }),
+    }
+}
+
+pub(super) fn entropy<const N: usize>() -> Result<[u8; N], NodeError> {
+    crate::entropy::entropy().map_err(|error| NodeError::Resources(error.to_string()))
+}
