@@ -15,8 +15,8 @@
 # 200, and every other world gets 2,000. `survivors` is `aimed` with --allow-loss.
 #
 # The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
-# The world `users` has the clusters with weak settings, files that differ and nodes that never return.
-# The worlds `services`, `queues` and `bucket` are those seeds of a cluster that have drawn this feature.
+# The worlds `services`, `queues` and `bucket` are those seeds of the scenario `mixed` that have drawn this feature, and
+# `cluster` is the scenario `plain`. Every other world is the simulator's --node or --scenario of that name.
 #
 # A patch that no longer applies or builds is a failure, too. Each patch must apply alone, and also after the patches that
 # precede it in the alphabet.
@@ -67,24 +67,20 @@ simulate() {
         said=$(cd "$source" && env ${2:+"PLANTED=$2"} cargo test --quiet -p highwater-shards --lib shard::tests:: 2>&1)
         return
     fi
-    node=$1 first=0 count=2000 loss='' with=''
+    option=--scenario selected=$1 count=2000 loss='' with=''
     case $1 in
-        log | raft) count=1000 ;;
-        groups) node=cluster first=4294967296 ;;
-        transactions) node=cluster first=8589934592 count=500 ;;
-        damage) node=cluster first=17179869184 ;;
-        forgetting) node=cluster first=34359738368 count=500 ;;
-        quorum) node=cluster first=68719476736 ;;
-        aimed) node=cluster first=274877906944 count=1000 ;;
-        balancing) node=cluster first=17592186044416 count=200 ;;
-        handles) node=cluster first=70368744177664 count=500 ;;
-        users) node=cluster first=35184372088832 ;;
-        survivors) node=cluster first=274877906944 count=1000 loss=--allow-loss ;;
-        services | queues | bucket) node=cluster first=549755813888 with=$1 ;;
+        log | raft) option=--node count=1000 ;;
+        sim | kafka | control) option=--node ;;
+        cluster) selected=plain ;;
+        transactions | forgetting | handles) count=500 ;;
+        aimed) count=1000 ;;
+        balancing) count=200 ;;
+        survivors) selected=aimed count=1000 loss=--allow-loss ;;
+        services | queues | bucket) selected=mixed with=$1 ;;
     esac
     [ $# -gt 1 ] || count=100
-    said=$(env ${2:+"PLANTED=$2"} "$simulator" --node "$node" ${loss:+"$loss"} ${with:+--with "$with"} \
-        --seeds "$first..$((first + count))" 2>&1)
+    said=$(env ${2:+"PLANTED=$2"} "$simulator" "$option" "$selected" ${loss:+"$loss"} ${with:+--with "$with"} \
+        --count "$count" 2>&1)
 }
 
 # Prints the simulator's judgement in `$said`, if there is one. A line that names the seed is preferred.

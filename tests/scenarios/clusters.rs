@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use highwater_shards::mail::Durability;
-use highwater_sim::cluster::balancing::BALANCING_SEEDS;
 use highwater_sim::cluster::config::{
-    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, HANDLES_FROM, QUORUM_FROM, SWARM_FROM,
-    TRANSACTIONS_FROM,
+    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, HANDLES_FROM, SWARM_FROM,
 };
+use highwater_sim::cluster::scenario::Scenario;
 use highwater_sim::cluster::users::USER_SEEDS;
 use highwater_sim::cluster::{self, ClusterBuilder};
 use highwater_sim::config::{Config, Features, SimTopic};
 use highwater_sim::disk::CrashKind;
+use highwater_sim::run::{NodeKind, RunParams};
 use highwater_sim::world::{Counts, RunOutcome, SimFault, SimWorld};
 
 use crate::{check_paths, share_of};
@@ -171,36 +171,26 @@ fn the_seeds_that_found_bugs_in_repairs_pass() {
 #[test]
 fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let mut counts = Counts::default();
-    let without_groups = 0..share_of(60);
-    let with_groups = GROUPS_FROM..GROUPS_FROM + share_of(20);
-    let with_transactions = TRANSACTIONS_FROM..TRANSACTIONS_FROM + share_of(12);
-    let with_damage = DAMAGE_FROM..DAMAGE_FROM + share_of(40);
-    let with_deletions = FORGETTING_FROM..FORGETTING_FROM + share_of(6);
-    let by_quorum = QUORUM_FROM..QUORUM_FROM + share_of(40);
-    let aimed = AIMED_FROM..AIMED_FROM + share_of(12);
-    let swarm = SWARM_FROM..SWARM_FROM + share_of(30);
-    let balancing = BALANCING_SEEDS.start..BALANCING_SEEDS.start + share_of(6);
-    let of_users = USER_SEEDS.start..USER_SEEDS.start + share_of(60);
-    let with_handles = HANDLES_FROM..HANDLES_FROM + share_of(30);
-    for seed in [
-        without_groups,
-        with_groups,
-        with_transactions,
-        with_damage,
-        with_deletions,
-        by_quorum,
-        aimed,
-        swarm,
-        balancing,
-        of_users,
-        with_handles,
-    ]
-    .into_iter()
-    .flatten()
-    {
-        let outcome = cluster::run(seed, false);
-        assert_eq!(outcome.violation, None, "seed {seed}");
-        counts.add(&outcome.counts);
+    for (name, seeds) in [
+        ("plain", 60),
+        ("groups", 20),
+        ("transactions", 12),
+        ("damage", 40),
+        ("forgetting", 6),
+        ("quorum", 40),
+        ("aimed", 12),
+        ("mixed", 30),
+        ("balancing", 6),
+        ("users", 60),
+        ("handles", 30),
+    ] {
+        let first = Scenario::named(name).unwrap().first;
+        for seed in first..first + share_of(seeds) {
+            let job = RunParams { node: NodeKind::Cluster, ..RunParams::of_seed(seed) };
+            let outcome = job.run(false);
+            assert_eq!(outcome.violation, None, "{job}");
+            counts.add(&outcome.counts);
+        }
     }
     check_paths(counts.named());
     let many = counts.seeds_with_three_faults_at_once;

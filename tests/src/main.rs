@@ -13,6 +13,7 @@ use highwater_shards::marks::{self, RareBranch};
 use highwater_sim::args::{self, ArgReader, number};
 use highwater_sim::checkers::Violation;
 use highwater_sim::cluster::config::{AIMED_FROM, SWARM_FROM};
+use highwater_sim::cluster::scenario::Scenario;
 use highwater_sim::config::AppFeatures;
 use highwater_sim::run::{NodeKind, RunParams};
 use highwater_sim::{controls, logs, rafts};
@@ -23,6 +24,7 @@ const USERS: &str = "users";
 const USAGE: &str = "\
 Runs the simulator. Every failure names the seed and the command that runs it again.
 
+  --scenario W   a cluster with one of the workloads below; each counts its seeds from 0
   --seed N       one seed
   --seeds A..B   the seeds from A up to and without B
   --count N      so many seeds, from 0 or from --seed on
@@ -32,21 +34,30 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
   --node W       sim: real shards behind the simulator's protocol; kafka: behind Kafka's; toy: a toy shard;
                  log: the log of one shard alone; control: several control planes over an oracle of the
                  metadata log; raft: the Raft group of the metadata, on openraft and redb; cluster: nodes that
-                 replicate, with all their shards and control planes
+                 replicate, with all their shards and control planes, where the seed's range selects the scenario
                  (default: sim for two seeds, kafka for the next two, and so on)
   --with A,B     only those of the seeds that have drawn these features, such as services, queues, bucket, users
-                 (for seeds of a cluster from 549755813888; all from 70368744177664 have handles)
+                 (for the scenarios from mixed on)
   --allow-loss   go on when acknowledged records are lost, and check only that what a replica knew as
-                 committed is kept or set aside (for seeds of a cluster that aim at marks)
+                 committed is kept or set aside (for the scenario aimed)
   --keep-going   run the other seeds after one has failed
   --jobs N       so many at a time (default: all cores)
   --trace        print every event (one seed only)
+
+Scenarios:
 ";
+
+fn usage() -> String {
+    let scenarios = Scenario::ALL.map(|scenario| format!("  {:<14} {}\n", scenario.name, scenario.about));
+    USAGE.to_owned() + &scenarios.concat()
+}
 
 #[derive(Clone, Debug)]
 struct SimArgs {
     first: u64,
     end: u64,
+    /// The raw seed that the command line and the output call 0: the first of `--scenario`.
+    origin: u64,
     /// Minimum duration of the whole run. After the requested seeds, higher seeds run until this time has passed.
     at_least: Duration,
     swarm: Option<bool>,
@@ -143,6 +154,7 @@ fn parse() -> Result<SimArgs, String> {
     let mut args = SimArgs {
         first: 0,
         end: 1,
+        origin: 0,
         at_least: Duration::ZERO,
         swarm: None,
         node: None,
@@ -152,10 +164,14 @@ fn parse() -> Result<SimArgs, String> {
         jobs: cores,
         trace: false,
     };
-    let mut count = None;
+    let (mut count, mut scenario) = (None, None);
     let mut words = ArgReader::new(std::env::args().skip(1));
     while let Some(option) = words.option() {
         match option {
+            "--scenario" => {
+                let name = words.value()?;
+                scenario = Some(Scenario::named(&name).ok_or_else(|| format!("{name} is no scenario"))?);
+            }
             "--seed" => {
                 args.first = words.number()?;
                 args.end = args.first + 1;
@@ -198,18 +214,25 @@ fn parse() -> Result<SimArgs, String> {
     if let Some(count) = count {
         args.end = args.first + count;
     }
+    if let Some(scenario) = scenario {
+        if args.node.get_or_insert_with(|| "cluster".to_owned()) != "cluster" {
+            return Err("--scenario is for a cluster".to_owned());
+        }
+        let raw_seed =
+            |seed| scenario.raw_seed(seed).ok_or_else(|| format!("{} has no seed {seed}", scenario.name));
+        (args.first, args.end) = (raw_seed(args.first)?, scenario.first.saturating_add(args.end));
+        args.origin = scenario.first;
+    }
     if args.trace && !args.is_one() {
         return Err("--trace is for one seed".to_owned());
     }
     if !args.with.is_empty() && (args.node.as_deref() != Some("cluster") || args.first < SWARM_FROM) {
-        return Err(format!("--with is for --node cluster with seeds from {SWARM_FROM}"));
+        return Err("--with is for the scenarios from mixed on".to_owned());
     }
     if args.allows_loss
         && (args.node.as_deref() != Some("cluster") || !(AIMED_FROM..SWARM_FROM).contains(&args.first))
     {
-        return Err(format!(
-            "--allow-loss is for --node cluster with seeds from {AIMED_FROM} to {SWARM_FROM}"
-        ));
+        return Err("--allow-loss is for the scenario aimed".to_owned());
     }
     Ok(args)
 }
@@ -252,7 +275,7 @@ thread_local! {
 fn main() -> ExitCode {
     let args = match parse() {
         Ok(args) => args,
-        Err(e) => return args::refuse(&e, USAGE),
+        Err(e) => return args::refuse(&e, &usage()),
     };
     // A panic in the code under test ends the process immediately, so the hook prints the seed first.
     let usual = std::panic::take_hook();
@@ -290,6 +313,7 @@ fn main() -> ExitCode {
             add(&mut counts, &ran.counts);
             marks.extend(ran.marks);
             done += 1;
+            let seed = seed - args.origin;
             if args.is_one() {
                 println!("seed {seed}: hash {:016x}, {:?} of virtual time", ran.hash, ran.time);
             }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::cluster::scenario::Scenario;
 use crate::cluster::{self, ClusterBuilder};
 use crate::config::Config;
 use crate::node::{KafkaBuilder, ShardBuilder};
@@ -81,12 +82,17 @@ impl fmt::Display for RunParams {
     /// Writes the command that runs the job again.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let swarm = if self.swarm { "on" } else { "off" };
-        let node = self.node.name();
-        let seed = self.seed;
+        let (option, name, seed) = match self.node {
+            NodeKind::Cluster => {
+                let scenario = Scenario::of(self.seed);
+                ("--scenario", scenario.name, self.seed - scenario.first)
+            }
+            node => ("--node", node.name(), self.seed),
+        };
         let loss = if self.allows_loss { " --allow-loss" } else { "" };
         write!(
             f,
-            "cargo run --release --bin highwater-sim -- --seed {seed} --swarm {swarm} --node {node}{loss} --trace"
+            "cargo run --release --bin highwater-sim -- {option} {name} --seed {seed} --swarm {swarm}{loss} --trace"
         )
     }
 }

@@ -28,7 +28,7 @@ pub const WIDE_FROM: u64 = 1 << 37;
 pub const AIMED_FROM: u64 = 1 << 38;
 
 /// Seeds from this value up draw all of the above, and each of [`AppFeatures`]; some are [users' clusters](super::users). The
-/// ranges below it stay as they are, since scenarios and planted bugs name their seeds.
+/// ranges below it stay as they are, since tests and planted bugs name their seeds.
 pub const SWARM_FROM: u64 = 1 << 39;
 /// Seeds from this value up draw the same, and have programs that use the public handles.
 pub const HANDLES_FROM: u64 = 1 << 46;

@@ -1,6 +1,7 @@
 //! Simulates a cluster: real shards replicate between nodes, over a simulated network and simulated disks.
 //! [`crate::world`] drives the simulation.
 //!
+//! - [`scenario`] names the ranges of seeds
 //! - [`config`] picks a run's sizes, speeds and faults at random
 //! - [`controls`] runs each node's control plane, which manages the cluster metadata
 //! - [`plane`] defines the messages between control planes and shards
@@ -17,6 +18,7 @@ pub mod controls;
 pub mod groups;
 pub mod judge;
 pub mod plane;
+pub mod scenario;
 pub mod transactions;
 pub mod users;
 
