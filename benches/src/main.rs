@@ -88,6 +88,7 @@ mod kafka;
 mod load;
 mod metadata;
 mod report;
+mod results;
 mod run;
 mod scale;
 mod socket;

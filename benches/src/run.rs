@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail};
 
 use crate::cli::{AcksArg, BenchConsumeArgs, BenchProduceArgs, ConsumeFrom, RunArgs, TargetArgs};
-use crate::collect::{CpuProbe, RunResults, collect};
+use crate::collect::{CpuProbe, collect};
 use crate::kafka::batch::{BatchTemplateSpec, STAMP_BYTES};
 use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, LogEdge};
 use crate::kafka::fetch::{self, ConsumeRange, FetchSpec, FetchWire};
@@ -22,6 +22,7 @@ use crate::load::worker::{ConsumeTarget, LoadWorker, WorkerPlan};
 use crate::load::{LoadWire, RunClock};
 use crate::report::summary::{LogGrowth, RunConfig, RunMode, RunSummary};
 use crate::report::{ReportFiles, note};
+use crate::results::RunResults;
 use crate::socket::BrokerSocket;
 
 const INBOX_BYTES: usize = 64 << 10;

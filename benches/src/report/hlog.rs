@@ -13,8 +13,8 @@ use anyhow::{Context, Result, anyhow};
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
-use crate::collect::SecondStats;
 use crate::load::recorder::{IntervalStats, RunPhase};
+use crate::results::SecondStats;
 
 /// Nanoseconds per millisecond. The histograms hold nanoseconds, but each line of the log states its maximum latency in
 /// milliseconds.

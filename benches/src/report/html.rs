@@ -438,9 +438,9 @@ fn detail_section(body: &mut String, run: &RunSummary, is_named: bool) {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::collect::{RunResults, TimelinePoint};
     use crate::load::recorder::{IntervalStats, LatencyKind, RunPhase, TroubleCounts};
     use crate::report::summary::RunConfig;
+    use crate::results::{RunResults, TimelinePoint};
 
     pub fn summary(label: &str) -> RunSummary {
         let mut answers = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 1);

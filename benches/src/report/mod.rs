@@ -15,8 +15,8 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 
 use crate::cli::OutputArgs;
-use crate::collect::SecondStats;
 use crate::load::recorder::RunPhase;
+use crate::results::SecondStats;
 use crate::units::{byte_rate, civil, grouped, nanos};
 use hlog::HistogramLog;
 use summary::{RunConfig, RunSummary};

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::groups::{GroupShape, GroupsReport};
 use super::warnings::{self, RunWarning};
 use crate::cli::{BenchConsumeArgs, BenchProduceArgs, RunArgs, TargetArgs};
-use crate::collect::RunResults;
 use crate::cpu::BenchHost;
 use crate::kafka::error_name;
 use crate::load::SECOND;
 use crate::load::recorder::TroubleCounts;
+use crate::results::RunResults;
 use crate::units::{byte_rate, grouped, nanos, size};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
