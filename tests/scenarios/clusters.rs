@@ -14,16 +14,16 @@ use highwater_sim::disk::CrashKind;
 use highwater_sim::run::{NodeKind, RunParams};
 use highwater_sim::world::{Counts, RunOutcome, SimFault, SimWorld};
 
-use crate::{check_paths, share_of};
+use crate::{check_determinism, check_paths, share_of};
 
 #[test]
 fn a_seed_of_a_cluster_is_one_run() {
-    for seed in [0, SWARM_FROM, USER_SEEDS.start, HANDLES_FROM].into_iter().flat_map(|first| first..first + 3)
-    {
-        let (first, second) = (cluster::run(seed, false), cluster::run(seed, false));
-        assert_eq!((first.hash, first.counts), (second.hash, second.counts), "seed {seed}");
-        assert_ne!(first.hash, cluster::run(seed + 6, false).hash);
-    }
+    let seeds =
+        [0, SWARM_FROM, USER_SEEDS.start, HANDLES_FROM].into_iter().flat_map(|first| first..first + 3);
+    check_determinism(seeds, |seed| {
+        let outcome = cluster::run(seed, false);
+        (outcome.hash, outcome.counts)
+    });
 }
 
 /// Checks that a node's clean shutdown is remembered across a brief restart.

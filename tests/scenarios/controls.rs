@@ -2,15 +2,14 @@
 
 use highwater_sim::controls::{self, ControlRunCounts};
 
-use crate::{check_paths, share_of};
+use crate::{check_determinism, check_paths, share_of};
 
 #[test]
 fn a_seed_of_the_control_planes_is_one_run() {
-    for seed in 0..share_of(4) {
-        let (first, second) = (controls::run(seed, false), controls::run(seed, false));
-        assert_eq!((first.hash, first.counts), (second.hash, second.counts), "seed {seed}");
-        assert_ne!(first.hash, controls::run(seed + 4, false).hash);
-    }
+    check_determinism(0..share_of(4).max(2), |seed| {
+        let outcome = controls::run(seed, false);
+        (outcome.hash, outcome.counts)
+    });
 }
 
 #[test]

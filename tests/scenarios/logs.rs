@@ -5,16 +5,17 @@ use highwater_sim::logs;
 use highwater_sim::logs::counts::Counts;
 use highwater_sim::logs::saboteur::LogSabotage;
 
+use crate::check_determinism;
+
 /// Maximum number of seeds to try when searching for a deliberately injected bug.
 const SEEDS: u64 = 1000;
 
 #[test]
 fn a_seed_of_the_log_is_one_run() {
-    for seed in 0..32 {
-        let (first, second) = (logs::run(seed, None, false), logs::run(seed, None, false));
-        assert_eq!((first.hash, first.counts), (second.hash, second.counts), "seed {seed}");
-        assert_ne!(first.hash, logs::run(seed + 32, None, false).hash);
-    }
+    check_determinism(0..32, |seed| {
+        let outcome = logs::run(seed, None, false);
+        (outcome.hash, outcome.counts)
+    });
 }
 
 #[test]

@@ -18,6 +18,8 @@ mod raft_sabotage;
 mod rafts;
 mod seeds;
 
+use std::fmt::Debug;
+
 fn runs_all_seeds() -> bool {
     !cfg!(debug_assertions) || std::env::var_os("ALL_SEEDS").is_some()
 }
@@ -25,6 +27,18 @@ fn runs_all_seeds() -> bool {
 /// Returns how many seeds to run, given the full count. Debug builds run a tenth, unless `ALL_SEEDS` is set.
 fn share_of(seeds: u64) -> u64 {
     if runs_all_seeds() { seeds } else { seeds.div_ceil(10) }
+}
+
+/// Asserts that each seed gives the same hash and counts twice, and that no two seeds give the same hash.
+fn check_determinism<C: PartialEq + Debug>(seeds: impl Iterator<Item = u64>, run: impl Fn(u64) -> (u64, C)) {
+    let mut hashes = Vec::new();
+    for seed in seeds {
+        let first = run(seed);
+        assert_eq!(first, run(seed), "seed {seed}");
+        assert!(!hashes.contains(&first.0), "seed {seed} has the hash of another seed");
+        hashes.push(first.0);
+    }
+    assert!(hashes.len() > 1, "one seed cannot show that seeds differ");
 }
 
 /// Asserts that the simulations reached each code path in `counts` at least once. `counts` holds the name and hit count

@@ -2,15 +2,14 @@
 
 use highwater_sim::rafts::{self, RaftRunCounts};
 
-use crate::{check_paths, share_of};
+use crate::{check_determinism, check_paths, share_of};
 
 #[test]
 fn a_seed_of_the_raft_group_is_one_run() {
-    for seed in 0..share_of(2) {
-        let (first, second) = (rafts::run(seed, None, false), rafts::run(seed, None, false));
-        assert_eq!((first.hash, first.counts), (second.hash, second.counts), "seed {seed}");
-        assert_ne!(first.hash, rafts::run(seed + 6, None, false).hash);
-    }
+    check_determinism(0..2, |seed| {
+        let outcome = rafts::run(seed, None, false);
+        (outcome.hash, outcome.counts)
+    });
 }
 
 #[test]

@@ -2,14 +2,14 @@
 
 use highwater_sim::run::{NodeKind, RunParams};
 
+use crate::check_determinism;
+
 #[test]
 fn a_seed_is_one_run() {
-    for seed in 0..16 {
-        let job = RunParams::of_seed(seed);
-        let (first, second) = (job.run(false), job.run(false));
-        assert_eq!((first.hash, first.counts), (second.hash, second.counts), "{job}");
-        assert_ne!(first.hash, RunParams { seed: seed + 16, ..job }.run(false).hash);
-    }
+    check_determinism(0..16, |seed| {
+        let outcome = RunParams::of_seed(seed).run(false);
+        (outcome.hash, outcome.counts)
+    });
 }
 
 fn keeps_every_invariant(node: NodeKind, seeds: u64) {
