@@ -64,9 +64,6 @@ pub struct Disk {
     pub is_full: bool,
     /// The most that all files together may hold.
     pub size: Option<usize>,
-    /// Deliberate bugs, which the tests must detect.
-    pub skips_segment_syncs: bool,
-    pub skips_folder_syncs: bool,
     pub lacks_links: bool,
     /// The journal files that a listing reports as linked to a segment.
     pub linked: Vec<FileNo>,
@@ -156,10 +153,10 @@ impl Disk {
             DiskOp::Write { file, .. } => self.will_change(FileName::Journal(file)),
             DiskOp::Put { file, .. } => self.will_change(file),
             DiskOp::Cut { file, .. } if self.files.contains_key(&file) => self.will_change(file),
-            DiskOp::Sync { file, .. } if !self.skips_segment_syncs || folder_of(file).is_none() => {
+            DiskOp::Sync { file, .. } => {
                 self.files.entry(file).and_modify(|file| file.older.retain(|(change, _)| *change > covers));
             }
-            DiskOp::SyncFolder { partition, .. } if !self.skips_folder_syncs => {
+            DiskOp::SyncFolder { partition, .. } => {
                 let own = self.files.iter_mut().filter(|(name, _)| folder_of(**name) == Some(partition));
                 own.for_each(|(_, file)| file.is_new = false);
                 self.unsynced_removals.retain(|&name, _| folder_of(name) != Some(partition));

@@ -5,7 +5,6 @@ mod adoption;
 mod compaction;
 mod drops;
 mod quiet;
-mod random;
 mod rig;
 mod rules;
 mod times;
