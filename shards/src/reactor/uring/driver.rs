@@ -224,7 +224,8 @@ impl<M: Machine> ShardDriver<M> {
             }
             self.links.flush(&mut self.ring, now);
             self.send_migrating_clients(now);
-            if self.links.events.is_empty() {
+            // A reader in this process asks for its records as soon as it is told of them.
+            if self.links.events.is_empty() && !self.mail_router.has_outside_mail() {
                 break;
             }
         }

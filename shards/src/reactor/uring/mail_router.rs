@@ -170,6 +170,10 @@ impl<F: Front> MailRouter<F> {
         });
     }
 
+    pub fn has_outside_mail(&self) -> bool {
+        !self.gate_receiver.is_empty()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.from_control.is_empty()
             && self.gate_receiver.is_empty()
