@@ -219,7 +219,7 @@ impl RaftServer {
     }
 
     /// Delays the answer after many log conflicts in a row, so that a leader cannot retry in a tight loop. A leader
-    /// normally finds the last common entry in a few steps. But a leader built from commit 4281d30 or earlier retries
+    /// normally finds the last common entry in a few steps. But a leader of release 0.1.1 retries
     /// forever if this node's log has lost entries.
     async fn slow_conflicts_down(&self, answer: &AppendEntriesResponse<TypeConfig>) {
         match answer {

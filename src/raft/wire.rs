@@ -70,7 +70,7 @@ impl Body for Chunk {
 }
 
 /// Tells a member that its data directory is outdated: entries that it once acknowledged are missing. The leader sends
-/// this notice. Nodes built from Git commit 4281d30 or earlier refuse it.
+/// this notice. Nodes of release 0.1.1 refuse it.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct OlderCopy {
     /// The caller's Raft vote, which names its term and shows that it was elected leader.
@@ -84,7 +84,7 @@ impl Body for OlderCopy {
     type Answer = ();
 }
 
-/// Asks a member for its [`MemberPosition`]. Nodes built from Git commit af744654 or earlier refuse it.
+/// Asks a member for its [`MemberPosition`]. Nodes up to release 0.1.3 refuse it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct PositionRequest;
 

@@ -1,4 +1,4 @@
-//! A program that was written against this crate as af744654 released it.
+//! A program that was written against this crate of release 0.1.3.
 
 use std::ops::Range;
 use std::rc::Rc;
