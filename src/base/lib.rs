@@ -14,6 +14,8 @@ mod host_port;
 pub mod log;
 #[cfg(feature = "testing")]
 pub mod manual;
+#[cfg(feature = "handle")]
+pub mod task;
 pub mod text;
 
 pub use allocator::Wiping;

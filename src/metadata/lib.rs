@@ -10,6 +10,8 @@ pub mod apply;
 pub mod balance;
 mod broker_settings;
 pub mod cluster_id;
+#[doc(hidden)]
+pub mod collect;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod command;
 #[doc(hidden)]

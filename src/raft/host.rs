@@ -7,6 +7,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use highwater_base::task::spawn_blocking;
 use tokio::sync::oneshot;
 
 pub use super::log::LogWriter;
@@ -76,7 +77,7 @@ impl Workers for ThreadWorkers {
     }
 
     fn run(&self, work: BlockingJob) {
-        drop(tokio::task::spawn_blocking(work));
+        drop(spawn_blocking(work));
     }
 }
 

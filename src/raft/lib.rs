@@ -51,6 +51,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, Revision};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, Instant as _, SnapshotPolicy};
@@ -505,8 +506,7 @@ impl Raft {
             contact_timeout: silence,
         };
         let asking = poller.begin(election_wait).await.map(tokio::task::spawn_local);
-        let flushing = election_wait
-            .map(|_| tokio::task::spawn_local(reader.clone().flush_commits(config.heartbeat / 2)));
+        let flushing = election_wait.map(|_| spawn_local(reader.clone().flush_commits(config.heartbeat / 2)));
         let server = RaftServer {
             gate,
             group: group.clone(),
@@ -532,10 +532,10 @@ impl Raft {
         };
         let snapshots = (group.clone(), Rc::clone(&shared));
         let tasks = [
-            tokio::task::spawn_local(proposer.run(proposal_receiver)),
-            tokio::task::spawn_local(candidacy::guard(group.clone(), id, disk)),
-            tokio::task::spawn_local(watch(group.clone(), owner, heard, silence)),
-            tokio::task::spawn_local(async move {
+            spawn_local(proposer.run(proposal_receiver)),
+            spawn_local(candidacy::guard(group.clone(), id, disk)),
+            spawn_local(watch(group.clone(), owner, heard, silence)),
+            spawn_local(async move {
                 let (group, shared) = snapshots;
                 loop {
                     shared.snapshot_due.notified().await;
@@ -664,7 +664,7 @@ impl Raft {
     fn fail(&self, proposal: ProposalId, reason: String) {
         self.0.counters.count(|stats| stats.proposals_failed += 1);
         let owner = self.0.shared.owner.clone();
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             // If the control loop has ended, nobody waits for this event.
             let _ = owner.tell(OwnerEvent::ProposalFailed { proposal, reason }).await;
         });

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt as _};
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -192,7 +193,7 @@ impl<N: Network> RaftClient<N> {
              an older copy: it gets no new entries. Run `highwater cluster replace {to}`, then start it again"
         );
         let peer = self.clone();
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             // An older release does not know this call, so an error is ignored: the warning above must suffice.
             let _ = peer.ask(Class::Urgent, wire::OLDER_COPY, &notice, APPEND_TIMEOUT).await;
         });

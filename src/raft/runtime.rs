@@ -70,7 +70,7 @@ impl AsyncRuntime for SeededRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        highwater_base::task::spawn_local(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
@@ -109,7 +110,7 @@ impl RaftServer {
         }
         self.calls.set(self.calls.get() + 1);
         let server = Rc::clone(self);
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             match server.shared.stop.or(server.answer_to(&call)).await {
                 Some(Ok(answer)) => call.answer(answer),
                 Some(Err(why)) => server.refuse(call, &why),

@@ -81,6 +81,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 
 pub use self::fetch::KIND;
@@ -139,13 +140,7 @@ impl<L: Log, N: Network> Manager<L, N> {
         let (leader, epoch) =
             partition.look(|of| (of.progress.assignment.leader, of.progress.assignment.epoch));
         if leader != self.0.node {
-            tokio::task::spawn_local(fetch::follow(
-                self.0.network.clone(),
-                id,
-                Rc::clone(partition),
-                leader,
-                epoch,
-            ));
+            spawn_local(fetch::follow(self.0.network.clone(), id, Rc::clone(partition), leader, epoch));
         }
     }
 
@@ -208,7 +203,7 @@ impl<L: Log, N: Network> Manager<L, N> {
         match fetch.and_then(|fetch| {
             Ok((self.partition(fetch.partition).map_err(|error| error.to_string())?, fetch))
         }) {
-            Ok((partition, fetch)) => drop(tokio::task::spawn_local(async move {
+            Ok((partition, fetch)) => drop(spawn_local(async move {
                 match fetch::serve(&partition, call.from, &fetch).await {
                     Ok(fetched) => call.answer(seal(SCHEMA, &fetched).into()),
                     Err(error) => call.refuse(&error.to_string()),
@@ -228,7 +223,7 @@ impl<L: Log, N: Network> Manager<L, N> {
             return Err(Error::new(ErrorKind::Invalid, format!("partition {id}: an entry may have 4 MiB")));
         }
         // A task of its own lets the log finish, even if the caller gives up.
-        let appended = tokio::task::spawn_local(append(id, self.partition(id)?, payloads));
+        let appended = spawn_local(append(id, self.partition(id)?, payloads));
         appended.await.unwrap_or_else(|_| Err(Error::stopped().unknown()))
     }
 
@@ -239,7 +234,7 @@ impl<L: Log, N: Network> Manager<L, N> {
     pub async fn read(&self, id: u64, from: u64, bytes_max: usize) -> Result<Vec<Entry>> {
         let partition = self.partition(id)?;
         partition.until(|of| of.high_watermark > from).await;
-        let read = tokio::task::spawn_local(async move {
+        let read = spawn_local(async move {
             let mut log = partition.log.lock().await;
             if partition.is_closed.get() || from < log.start() {
                 return Err(Error::new(

@@ -264,10 +264,10 @@ fn start(program: &Path, node: u16, arguments: &[String]) -> std::io::Result<Chi
         .kill_on_drop(true)
         .spawn()?;
     if let Some(output) = child.stdout.take() {
-        tokio::spawn(relay(node, output, false));
+        highwater_base::task::spawn(relay(node, output, false));
     }
     if let Some(output) = child.stderr.take() {
-        tokio::spawn(relay(node, output, true));
+        highwater_base::task::spawn(relay(node, output, true));
     }
     Ok(child)
 }

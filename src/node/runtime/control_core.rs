@@ -110,7 +110,10 @@ pub(super) fn run(
         #[cfg(feature = "tls")]
         cluster.use_certificate(&core.certificates);
         core.certificates.start_reloading();
-        tokio::spawn(super::mismatches::log_changes(core.images.subscribe(), core.ready.subscribe()));
+        highwater_base::task::spawn(super::mismatches::log_changes(
+            core.images.subscribe(),
+            core.ready.subscribe(),
+        ));
         ControlLoop::new(core, cluster, logins)?.run().await
     })
 }

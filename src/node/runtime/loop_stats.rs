@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::Revision;
 use highwater_shards::time::Instant;
 use tokio::sync::Notify;
@@ -64,7 +65,7 @@ impl LoopMonitor {
             turned: Rc::default(),
             pending: vec![UnappliedRevisions::default(); shards],
         };
-        tokio::task::spawn_local(probe(Rc::clone(&watch.stats), Rc::clone(&watch.turned)));
+        spawn_local(probe(Rc::clone(&watch.stats), Rc::clone(&watch.turned)));
         watch
     }
 

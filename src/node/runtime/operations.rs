@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use highwater_base::task::spawn_blocking;
 use tokio::sync::oneshot;
 
 use super::Snapshot;
@@ -31,7 +32,7 @@ pub(super) async fn log_dir(snapshot: oneshot::Receiver<Snapshot>, path: PathBuf
             log_bytes: shards.into_iter().flat_map(|stats| stats.log_bytes).collect(),
         })
     };
-    let dir = tokio::task::spawn_blocking(look).await.map_err(|_| busy())?;
+    let dir = spawn_blocking(look).await.map_err(|_| busy())?;
     dir.map(Report::LogDir).map_err(|error| Refusal::new(Why::StorageFailed, error.to_string()))
 }
 

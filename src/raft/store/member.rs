@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::{mpsc, watch};
@@ -213,10 +214,10 @@ impl StoreMember {
         if let Some(members) = found_with {
             raft.initialize(&members).await.map_err(refused)?;
         }
-        tokio::task::spawn_local(follow_members(raft.clone(), peers.clone()));
+        spawn_local(follow_members(raft.clone(), peers.clone()));
         early.into_iter().for_each(|request| self.on_request(&raft, &peers, request));
         let served = self.serve(&raft, &peers, &mut calls, &mut reports).await;
-        tokio::task::spawn_local(async move { while reports.recv().await.is_some() {} });
+        spawn_local(async move { while reports.recv().await.is_some() {} });
         raft.shutdown().await;
         peers.close();
         served
@@ -241,7 +242,7 @@ impl StoreMember {
                     ToStore::RequestState(reply) => drop(reply.send(self.state.save().map_err(damaged)?)),
                 },
                 Some(call) = calls.recv() => match call.kind == MEMBERS.kind {
-                    true => drop(tokio::task::spawn_local(respond_with_members(raft.clone(), call))),
+                    true => drop(spawn_local(respond_with_members(raft.clone(), call))),
                     false => raft.on_call(call),
                 },
                 request = self.requests.recv() => match request {
@@ -329,7 +330,7 @@ impl StoreMember {
 }
 
 fn spawn(done: ResultCallback, change: impl Future<Output = Result<()>> + 'static) {
-    tokio::task::spawn_local(async move {
+    spawn_local(async move {
         done(change.await.as_mut().map(|unit| unit as &mut dyn Any).map_err(|error| error.clone()));
     });
 }

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use highwater_base::task::spawn_blocking;
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::mail::{Op, Token};
 use highwater_shards::reactor::clock;
@@ -121,9 +122,9 @@ impl World for Process {
         Box::pin(async move {
             // The handshakes are those of the commands' client, which blocks.
             let opening = match peer {
-                Peer::Address(address) => tokio::task::spawn_blocking(move || {
-                    NodeClient::connect_one_with(&address, CONNECT_TIMEOUT, &access)
-                }),
+                Peer::Address(address) => {
+                    spawn_blocking(move || NodeClient::connect_one_with(&address, CONNECT_TIMEOUT, &access))
+                }
                 Peer::Node(node) => {
                     let route = match &commands {
                         Some(commands) => ask(commands, |reply| Command::Connect { node, reply }).await,
@@ -131,7 +132,7 @@ impl World for Process {
                     };
                     let unknown = || KafkaRoute::Failed("it is not known, or this node has stopped".into());
                     let route = route.unwrap_or_else(unknown);
-                    tokio::task::spawn_blocking(move || route.into_client(node, CONNECT_TIMEOUT))
+                    spawn_blocking(move || route.into_client(node, CONNECT_TIMEOUT))
                 }
             };
             let client = opening.await.map_err(|error| failed(error.to_string()))??;

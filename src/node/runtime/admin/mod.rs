@@ -44,7 +44,7 @@ pub(super) fn prepare(
         if let Some((listener, commands)) = port {
             let listener = tokio::net::TcpListener::from_std(listener)
                 .map_err(|error| NodeError::Resources(error.to_string()))?;
-            tokio::spawn(http::serve(listener, commands, page, guard));
+            highwater_base::task::spawn(http::serve(listener, commands, page, guard));
         }
         Ok(cluster)
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use highwater_base::task::spawn_blocking;
 use highwater_shards::ids::{NodeId, Offset, PartitionId, ProducerId};
 use highwater_shards::mail::ReadOut;
 use highwater_shards::transaction::Aborted;
@@ -34,7 +35,7 @@ impl NodeTierIo {
             kept.and_then(|client| on(client).ok())
                 .map_or_else(|| on(route.into_client(node, CALL_TIMEOUT)?), Ok)
         };
-        let result = tokio::task::spawn_blocking(run).await.map_err(|error| error.to_string())?;
+        let result = spawn_blocking(run).await.map_err(|error| error.to_string())?;
         let (client, answer) = result.map_err(|failure| failure.to_string())?;
         self.clients.borrow_mut().insert(node, client);
         Ok(answer)

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join_all};
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::mail::tier::{Backlog, TierCommand, TierNotice};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadOut, Token};
@@ -30,7 +31,7 @@ pub(crate) use highwater_tier::Status;
 use highwater_tier::{Fault, Findings, Listed, Offsets, Safeguards, Scope, Settings, Tier, World};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::LocalSet;
 
 use self::background::BackgroundRestores;
 #[doc(hidden)]

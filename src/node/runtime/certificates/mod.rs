@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_base::task::spawn_blocking;
 use highwater_base::{error, info, warn};
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock::wall_ms;
@@ -250,11 +251,11 @@ impl Certificates {
     /// Starts the task that reloads the files periodically. The task stops when the Tokio runtime shuts down.
     pub fn start_reloading(&self) {
         let (sender, interval) = (self.sender.clone(), self.interval);
-        tokio::spawn(async move {
+        highwater_base::task::spawn(async move {
             while !sender.borrow().is_empty() {
                 tokio::time::sleep(interval).await;
                 let mut entries = sender.borrow().clone();
-                let reloaded = tokio::task::spawn_blocking(move || {
+                let reloaded = spawn_blocking(move || {
                     entries.iter_mut().for_each(ListenerCertificate::reload);
                     entries
                 });

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use highwater_base::task::{spawn_blocking, spawn_local};
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Gate;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
 
 use super::CHECK_INTERVAL;

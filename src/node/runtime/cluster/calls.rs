@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
@@ -118,7 +119,7 @@ impl ClusterDriver {
             Some(leader) if leader == self.member.node => self.on_joining_at_leader(call, joining, image),
             Some(leader) if !is_forwarded => {
                 let Some(peers) = self.peers.clone() else { return call.refuse("this node is standalone") };
-                tokio::task::spawn_local(async move {
+                spawn_local(async move {
                     let body = call.body.clone();
                     let class = Class::Urgent;
                     match peers.call(leader, class, CALL_JOIN_FORWARDED, body, FORWARD_TIME_MAX).await {
@@ -169,7 +170,7 @@ impl ClusterDriver {
             peers.set_peer(node, at.clone());
         }
         let raft = running.raft.clone();
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             match act(&raft, action).await {
                 Ok(()) => {
                     highwater_base::info!("node {node} {news} at {}", show(&at));
@@ -199,7 +200,7 @@ fn on_change(running: &mut JoinedCluster, call: Incoming, image: &Image) -> Vec<
 
 /// Forwards an operator's request to the leader of the metadata log.
 pub(super) fn forward_change(peers: Peers, leader: NodeId, change: Change, reply: OnChanged) {
-    tokio::task::spawn_local(async move {
+    spawn_local(async move {
         let body = Bytes::from(encode_change(&change));
         let said = peers.call(leader, Class::Urgent, CALL_CHANGE, body, FORWARD_TIME_MAX).await;
         reply(match said {

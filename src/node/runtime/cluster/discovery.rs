@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -39,7 +40,7 @@ impl ClusterDriver {
         else {
             return;
         };
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             let from = ask_all(&peers, &me, &seed).await;
             // An error means that this node has stopped.
             let _ = result_sender.send(TaskResult::SeedsAnswered { call, from }).await;
@@ -49,7 +50,7 @@ impl ClusterDriver {
     pub(super) fn ask_to_join(&self, call: CallId, node: NodeId, at: Endpoint) {
         let Some(peers) = self.peers.clone() else { return };
         let (joining, result_sender) = (self.joining(), self.result_sender.clone());
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             let answer = ask_to_join(&peers, &joining, Some(node), &at).await;
             let _ = result_sender.send(TaskResult::JoinAnswered { call, answer }).await;
         });
@@ -68,7 +69,7 @@ impl ClusterDriver {
     pub(super) fn announce(&self) {
         let (Some(peers), ClusterPhase::Running(running)) = (self.peers.clone(), &self.state) else { return };
         let (joining, raft, seeds) = (self.joining(), running.raft.clone(), self.seeds.clone());
-        tokio::task::spawn_local(announce(peers, joining, raft, seeds, self.result_sender.clone()));
+        spawn_local(announce(peers, joining, raft, seeds, self.result_sender.clone()));
     }
 }
 

@@ -7,6 +7,7 @@
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::ToDriver;
 use tokio::sync::oneshot;
@@ -75,7 +76,7 @@ impl ClusterDriver {
             let _ = reply.send(KafkaRoute::Failed("it is not in the cluster".into()));
             return None;
         };
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             let _ = reply.send(match peers.open_kafka(node, &info.cluster).await {
                 Ok(Some(stream)) => KafkaRoute::Stream(stream),
                 Ok(None) => KafkaRoute::Port(info.client.clone()),

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
@@ -55,7 +56,7 @@ impl ClusterDriver {
         let time_max = running.leases.answer_time_max;
         let (peers, result_sender, body) =
             (peers.clone(), self.result_sender.clone(), Bytes::from(encode_asking(asking)));
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             let answer = peers.call(leader, Class::Urgent, CALL_LEASE, body, time_max).await;
             drop(slot);
             if answer.is_ok_and(|bytes| bytes.as_ref() == [1]) {

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock;
 use tokio::sync::{mpsc, oneshot};
@@ -142,7 +143,7 @@ impl MembershipDriver {
     /// Runs `work`, whose result is the roster's next input. It has none if this node stops.
     fn report(&self, work: impl Future<Output = Option<Input>> + 'static) {
         let result_sender = self.result_sender.clone();
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             if let Some(input) = work.await {
                 // An error means that this node has stopped.
                 let _ = result_sender.send(TaskResult::Members(input)).await;
@@ -202,7 +203,7 @@ impl MembershipDriver {
             && let Some(turn) = successors.into_iter().position(|node| *node == status.node)
         {
             let (raft, turn) = (self.raft.clone(), u32::try_from(turn).unwrap_or(u32::MAX));
-            tokio::task::spawn_local(async move { raft.succeed(gone, turn).await });
+            spawn_local(async move { raft.succeed(gone, turn).await });
         }
     }
 
@@ -212,7 +213,7 @@ impl MembershipDriver {
         // Every attempt to connect finds the port closed again.
         if status.leader == Some(gone) && self.leader_closed_term.replace(status.term) != Some(status.term) {
             let raft = self.raft.clone();
-            tokio::task::spawn_local(async move { raft.give_up_on(gone).await });
+            spawn_local(async move { raft.give_up_on(gone).await });
             self.on_gone(gone);
         }
     }
@@ -229,7 +230,7 @@ impl MembershipDriver {
             (is_silent, Reverse(status.progress.get(id).and_then(|progress| progress.matched)))
         });
         let raft = self.raft.clone();
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             for to in others {
                 // If no transfer works, the others elect a leader a little later.
                 if !matches!(raft.transfer_leader(to, HAND_OVER_TIME_MAX).await, Err(AdminError::NotReady(_)))

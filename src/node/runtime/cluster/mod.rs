@@ -22,6 +22,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::time::Instant;
@@ -775,7 +776,7 @@ impl ClusterDriver {
         if let ClusterPhase::Running(running) = std::mem::replace(&mut self.state, ClusterPhase::Stopped) {
             let JoinedCluster { raft, mut events, .. } = *running;
             // The state machine may still deliver entries after the group has stopped.
-            tokio::task::spawn_local(async move { while events.recv().await.is_some() {} });
+            spawn_local(async move { while events.recv().await.is_some() {} });
             raft.shutdown().await;
         }
         if let Some(peers) = &self.peers {

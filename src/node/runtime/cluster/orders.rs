@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
@@ -34,7 +35,7 @@ impl ClusterDriver {
         let (why, order) = match (node.filter(|node| *node != self.member.node), &self.peers, &self.program) {
             (Some(node), Some(peers), _) => {
                 let peers = peers.clone();
-                tokio::task::spawn_local(async move {
+                spawn_local(async move {
                     let answer =
                         peers.call(node, Class::Urgent, CALL_ORDER, order.body, ORDER_TIME_MAX).await;
                     let why =
@@ -57,7 +58,7 @@ impl ClusterDriver {
     pub(super) fn on_order(&self, call: Incoming) {
         let (reply, answer) = oneshot::channel();
         self.order(None, Order { body: call.body.clone(), reply });
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             match answer.await {
                 Ok(Ok(body)) => call.answer(body),
                 Ok(Err(why)) => call.refuse(&why),

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::spawn_local;
 use highwater_shards::time::Instant;
 
 use super::{ClusterDriver, ClusterPhase, TaskResult};
@@ -25,7 +26,7 @@ impl ClusterDriver {
             let body = Bytes::from(encode_roll_call(&RollCallRequest::new(self.member.at.clone(), node)));
             let (peers, cluster, result_sender) =
                 (peers.clone(), running.cluster, self.result_sender.clone());
-            tokio::task::spawn_local(async move {
+            spawn_local(async move {
                 let called = peers.call_over_tcp(&at, CALL_WHO, body, CALL_TIME_MAX).await;
                 let member = called.ok().map(|(peer, _)| peer).filter(|peer| peer.cluster == Some(cluster));
                 let answered_as = member.map(|peer| peer.node);

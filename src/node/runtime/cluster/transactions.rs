@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use tokio::sync::oneshot;
 
@@ -35,7 +36,7 @@ impl ClusterDriver {
             .entry((node, matches!(request, TxnRequest::Mark(..))))
             .or_default()
             .take(CALLS_MAX);
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             let call = async {
                 let _slot = slot?;
                 let answer = peers?.call(node, Class::Append, CALL_TXN, body.into(), CALL_TIME_MAX).await;
@@ -60,7 +61,7 @@ pub(super) fn on_txn_call(call: Incoming) -> Option<ClusterEffect> {
         }
     };
     let (reply, replied) = oneshot::channel();
-    tokio::task::spawn_local(async move {
+    spawn_local(async move {
         if let Ok(Reply::Transaction(result)) = replied.await {
             call.answer(seal(RESULT, &result).into());
         }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::task::{spawn_blocking, spawn_local};
 use highwater_shards::reactor::clock;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::header::{ACCEPT, HOST, USER_AGENT};
@@ -72,7 +73,7 @@ impl Issuer {
     pub fn start(self) -> Rc<Self> {
         let issuer = Rc::new(self);
         let own = Rc::clone(&issuer);
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             loop {
                 if let Err(why) = own.load().await {
                     highwater_base::warn!("{why}");
@@ -104,7 +105,7 @@ impl Issuer {
         let update = async {
             let keys = match self.source.clone() {
                 JwksSource::File(path) => {
-                    tokio::task::spawn_blocking(move || read(&path)).await.map_err(|e| e.to_string())?
+                    spawn_blocking(move || read(&path)).await.map_err(|e| e.to_string())?
                 }
                 JwksSource::Url(url, tls) => Box::pin(fetch(&url, tls)).await,
             };

@@ -17,12 +17,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_base::task::{spawn_blocking, spawn_local};
 use highwater_shards::ids::{ConnId, ShardId};
 use highwater_shards::mail::Token;
 use highwater_shards::reactor::clock;
 use highwater_shards::time::LogLimit;
 use tokio::sync::{Mutex, mpsc, watch};
-use tokio::task::{JoinSet, spawn_blocking, spawn_local};
+use tokio::task::JoinSet;
 
 use self::refresh::RefreshLimiter;
 use super::{Command, ask};

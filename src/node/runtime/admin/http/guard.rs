@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use highwater_base::task::spawn_blocking;
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::tls::{ListenerTls, Tls};
 use highwater_shards::time::LogLimit;
@@ -182,7 +183,7 @@ impl AdminGuard {
             let (user, password) = str::from_utf8(&login).ok()?.split_once(':')?;
             verify_password(&image, user, password.as_bytes()).then(|| user.to_owned())
         };
-        let user = tokio::task::spawn_blocking(verify).await.ok().flatten();
+        let user = spawn_blocking(verify).await.ok().flatten();
         if user.is_none() {
             self.log(client, "wrong user or password".into());
             tokio::time::sleep(REFUSAL_DELAY).await;

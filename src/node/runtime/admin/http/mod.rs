@@ -101,7 +101,7 @@ pub(super) async fn serve(
         let is_own = socket.local_addr().is_ok_and(|own| own.ip() == client.ip());
         let client = if is_own { (Ipv4Addr::LOCALHOST, client.port()).into() } else { client };
         let (commands, page, guard) = (commands.clone(), Arc::clone(&page), Arc::clone(&guard));
-        tokio::spawn(async move {
+        highwater_base::task::spawn(async move {
             let steps = AtomicU32::new(0);
             let connection = handle_connection(socket, client, &commands, &page, &guard, &steps);
             // An error or a timeout of this connection concerns only its client.

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use highwater_base::task::spawn_blocking;
 use highwater_shards::ids::{NodeId, PartitionIndex};
 use hyper::StatusCode;
 use serde::Deserialize;
@@ -216,7 +217,7 @@ pub(super) async fn layout(only_moving: bool, commands: &mpsc::Sender<Command>) 
 pub(super) async fn run_off_core<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, MembershipChangeError> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| stopping())
+    spawn_blocking(work).await.map_err(|_| stopping())
 }
 
 pub(super) fn respond(result: Result<String, MembershipChangeError>) -> RouteResponse {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use highwater_base::task::spawn_blocking;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 use tokio::sync::mpsc;
 
@@ -87,7 +88,7 @@ async fn list_offsets(
     let call = move || {
         route.into_client(node, TIMEOUT)?.call_up_to(LIST_OFFSETS_VERSION, LIST_OFFSETS_VERSION, &request)
     };
-    tokio::task::spawn_blocking(call).await.ok()?.ok()
+    spawn_blocking(call).await.ok()?.ok()
 }
 
 /// Renders one lag series per group and topic. A series is omitted if any partition's lag is unknown, because the

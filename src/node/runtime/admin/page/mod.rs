@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use highwater_base::task::{spawn_blocking, spawn_local};
 use highwater_shards::ids::{NodeId, PartitionId};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -143,7 +144,7 @@ impl AdminPage {
         if to == self.node {
             // A task of its own finishes the query even if the viewer leaves, so that the limit on queries holds.
             let deadline = time_max(&query).max(QUERY_TIME_MAX);
-            let answer = tokio::spawn(Arc::clone(&self.local).answer(query));
+            let answer = highwater_base::task::spawn(Arc::clone(&self.local).answer(query));
             let answer = tokio::time::timeout(deadline, answer).await.map_err(|_| CallError::TimedOut)?;
             return answer.map_err(|_| stopping())?.map(Bytes::from).map_err(CallError::Refused);
         }
@@ -169,13 +170,13 @@ impl QueryRelay {
     /// Starts sending and answering queries. Call this within the control core's `LocalSet`.
     pub fn start(self, mut cluster: ClusterDriver) -> ClusterDriver {
         let Self { local, mut calls } = self;
-        let on_call = move |call| drop(tokio::task::spawn_local(answer(Arc::clone(&local), call)));
+        let on_call = move |call| drop(spawn_local(answer(Arc::clone(&local), call)));
         let Some(peers) = cluster.serve_queries(Box::new(on_call)) else { return cluster };
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             while let Some(RelayedQuery { to, query, reply }) = calls.recv().await {
                 let peers = peers.clone();
                 let deadline = time_max(&query);
-                tokio::task::spawn_local(async move {
+                spawn_local(async move {
                     let body = seal(SCHEMA, &query).into();
                     // The viewer may be gone.
                     let _ = reply.send(peers.call(to, Class::Bulk, CALL_QUERY, body, deadline).await);
@@ -209,7 +210,7 @@ async fn answer(local: Arc<LocalQueryHandler>, call: Incoming) {
 
 /// Runs `work` on another thread, so that it delays neither Raft nor the group coordinator.
 async fn off_core<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
+    match spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         // The runtime is shutting down, and is about to drop this task.

@@ -5,6 +5,7 @@
 //! metadata. [`ClusterDriver::update_registrations`] supplies those registrations. A shard gets exactly one response to each of its
 //! requests, and decides itself when to try again.
 
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::{AuthenticatedPeerConn, ToDriver};
 
@@ -47,7 +48,7 @@ impl ClusterDriver {
         let slot = self.dials.get(usize::from(from.0)).and_then(|dials| dials.take(DIALS_MAX));
         let Some(slot) = slot.filter(|_| node != self.member.node) else { return failed() };
         let (peers, at, result_sender) = (peers.clone(), info.cluster.clone(), self.result_sender.clone());
-        tokio::task::spawn_local(async move {
+        spawn_local(async move {
             let stream = peers.open_stream(from, node, shard, &at).await;
             if let Err(error) = &stream {
                 highwater_base::debug!(%from, "no stream to shard {shard} of node {node}: {error}");
