@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
+use highwater_metadata::collect::Collect as _;
 use serde_json::Value;
 
 use super::NodeArgs;
@@ -211,7 +212,7 @@ impl AclArgs {
                 && (!self.deny || acl.permission == Permission::Deny)
                 && self.host.is_none_or(|host| acl.host.parse() == Ok(host))
         };
-        Ok(response.resources.iter().flat_map(described).filter(matches).collect())
+        Ok(response.resources.iter().flat_map(described).filter(matches).collect_tree())
     }
 
     /// Prints the ACLs that were created or deleted, and returns the first failure. `errors` yields the node's error

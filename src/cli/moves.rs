@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
@@ -143,7 +144,7 @@ impl MoveLimitArgs {
             running.extend(next.iter().map(|it| it.partition.id()));
             let now = summary(admin)?;
             let moving: Vec<_> = now.partitions.iter().filter(|p| running.contains(&p.id())).collect();
-            running = moving.iter().map(|p| p.id()).collect();
+            running = moving.iter().map(|p| p.id()).collect_tree();
             if let Some(first) = moving.first() {
                 let done = moves.len() - waiting.len() - running.len();
                 progress.wait(&format!(
@@ -155,7 +156,7 @@ impl MoveLimitArgs {
             }
         }
         let wanted: BTreeMap<_, _> =
-            moves.iter().filter(|it| !it.has_begun).map(|it| (it.partition.id(), &it.to)).collect();
+            moves.iter().filter(|it| !it.has_begun).map(|it| (it.partition.id(), &it.to)).collect_tree();
         let now = layout(admin)?;
         let moved = now.partitions.iter().filter(|p| wanted.contains_key(&p.id()));
         if let Some(other) = moved.clone().find(|p| p.replicas != *wanted[&p.id()]) {

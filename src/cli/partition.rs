@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use clap::{Args, Subcommand};
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
@@ -194,7 +195,7 @@ impl MoveArgs {
             )));
         }
         if self.replicas.is_some() {
-            let partitions = &partitions.iter().map(PartitionLayout::id).collect();
+            let partitions = &partitions.iter().map(PartitionLayout::id).collect_tree();
             let planned = LayoutPlan::new(admin, Goal::Resize { partitions, replicas })?.complete()?;
             return self.carry_out(&planned.moves(|p| partitions.contains(&p.id())));
         }
@@ -249,7 +250,7 @@ fn render(partitions: &[PartitionLayout], admin: &AdminArgs, out: &mut dyn Write
     let replicas =
         placement.nodes.iter().flat_map(|node| node.replicas.iter().map(|replica| (node.id, replica)));
     let placed: BTreeMap<_, _> =
-        replicas.map(|(node, of)| ((node, &of.topic, of.partition), of.core)).collect();
+        replicas.map(|(node, of)| ((node, &of.topic, of.partition), of.core)).collect_tree();
     for p in partitions {
         let cores: Vec<_> =
             p.replicas.iter().map(|&node| placed.get(&(node, &p.topic, p.partition))).collect();

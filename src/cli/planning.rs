@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use highwater_metadata::collect::Collect as _;
 use serde_json::Value;
 
 use super::AdminArgs;
@@ -47,7 +48,7 @@ impl LayoutPlan {
 
     /// Returns the moves in progress that `is_awaited` selects, and then the plan's.
     pub fn moves(&self, is_awaited: impl Fn(&PartitionLayout) -> bool) -> Vec<PartitionMove<'_>> {
-        let planned: BTreeMap<_, _> = self.plan.moves.iter().map(|it| (it.partition, it)).collect();
+        let planned: BTreeMap<_, _> = self.plan.moves.iter().map(|it| (it.partition, it)).collect_tree();
         let all = self.layout.partitions.iter().filter_map(|partition| match planned.get(&partition.id()) {
             Some(it) => Some(PartitionMove {
                 partition,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use highwater_metadata::collect::Collect as _;
 use highwater_services::wire::{ServiceDetails, ServiceReplicaStatus, ServiceRequest, ServiceResponse};
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock;
@@ -244,7 +245,7 @@ impl<'a> ServiceAdminClient<'a> {
                 .replica_nodes
                 .iter()
                 .map(|broker| (id(*broker), self.status(*broker, topic, of.partition_index)));
-            ((of.leader_id >= 0).then(|| id(of.leader_id)), replicas.collect())
+            ((of.leader_id >= 0).then(|| id(of.leader_id)), replicas.collect_tree())
         });
         ServiceSummary::new(topic.name.as_deref().unwrap_or_default(), heard.collect(), clock::wall_ms())
     }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -88,6 +89,6 @@ impl SupervisorCommand {
         let send_to = |id, is_up| {
             if is_up { self.send_to(admin, id) } else { Err(refused(format!("node {id} is down"))) }
         };
-        Ok(nodes.into_iter().map(|(id, node)| (id, send_to(id, node.is_up))).collect())
+        Ok(nodes.into_iter().map(|(id, node)| (id, send_to(id, node.is_up))).collect_tree())
     }
 }

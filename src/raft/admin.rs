@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
@@ -139,7 +140,7 @@ impl Raft {
     /// Fails if this node is already in a cluster.
     pub async fn initialize(&self, members: &BTreeMap<NodeId, Member>) -> Result<(), AdminError> {
         let members: BTreeMap<u64, Member> =
-            members.iter().map(|(node, member)| (raft_id(*node), member.clone())).collect();
+            members.iter().map(|(node, member)| (raft_id(*node), member.clone())).collect_tree();
         match self.unless_stopping(self.0.group.initialize(members)).await? {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Err(AdminError::Initialized),
@@ -191,7 +192,7 @@ impl Raft {
 
     /// Makes exactly these members the voters. All other members become learners.
     pub async fn set_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), AdminError> {
-        let ids = voters.iter().map(|node| raft_id(*node)).collect();
+        let ids = voters.iter().map(|node| raft_id(*node)).collect_tree();
         self.change(ChangeMembers::ReplaceAllVoters(ids), true).await
     }
 
@@ -289,12 +290,12 @@ impl Raft {
             node: self.0.node,
             term: metrics.current_term,
             leader: metrics.current_leader.and_then(node_id),
-            voters: membership.voter_ids().filter_map(node_id).collect(),
-            learners: membership.learner_ids().filter_map(node_id).collect(),
-            members: members.collect(),
+            voters: membership.voter_ids().filter_map(node_id).collect_tree(),
+            learners: membership.learner_ids().filter_map(node_id).collect_tree(),
+            members: members.collect_tree(),
             is_joint: membership.get_joint_config().len() > 1,
-            progress: progress.collect(),
-            silent: silent.collect(),
+            progress: progress.collect_tree(),
+            silent: silent.collect_tree(),
             predecessor: heard.leader.map(|leader| (leader, heard.at.elapsed())),
             quorum_age: metrics.last_quorum_acked.as_ref().map(|sent| std::ops::Deref::deref(sent).elapsed()),
             last_log: metrics.last_log_index,

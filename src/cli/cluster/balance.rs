@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Write;
 
 use clap::Args;
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
@@ -181,7 +182,7 @@ impl RebalanceArgs {
             print(out, &render(layout, plan, &moves))?;
         }
         obstacles.iter().for_each(|obstacle| step(&format!("warning: {obstacle}")));
-        let moved: BTreeSet<_> = moves.iter().map(|it| it.partition.id()).collect();
+        let moved: BTreeSet<_> = moves.iter().map(|it| it.partition.id()).collect_tree();
         let handovers = |layout: &ClusterLayout| {
             layout
                 .partitions

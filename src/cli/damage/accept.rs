@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Write;
 
 use clap::Args;
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::repair::DAMAGED_LISTED_MAX;
 use serde_json::{Value, json};
 
@@ -167,7 +168,7 @@ impl AcceptLossArgs {
     /// replicas of these partitions that are still damaged in the end.
     fn give_up(&self, node: &mut dyn AdminApi, losses: &[DamageFinding]) -> Result<DamageSurvey, Failure> {
         let (mut progress, mut stall) = (ProgressLine::new(), ProgressTimeout::new(self.admin.timeout()));
-        let names: BTreeSet<String> = losses.iter().map(DamageFinding::name).collect();
+        let names: BTreeSet<String> = losses.iter().map(DamageFinding::name).collect_tree();
         let (mut ordered, mut due) = (BTreeSet::new(), losses.to_vec());
         // The leader's report can be missing for a moment while the lead passes on.
         let mut was_whole = false;

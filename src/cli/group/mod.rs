@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use highwater_metadata::collect::Collect as _;
 use serde_json::{Value, json};
 
 use self::args::{GroupArgs, GroupCommand, OffsetSpec, ResetArgs};
@@ -209,7 +210,7 @@ fn committed(client: &mut KafkaConnection, group: &str) -> Result<BTreeMap<Topic
             .into_iter()
             .map(move |p| ((topic.name.clone(), p.partition_index), p.committed_offset))
     });
-    Ok(partitions.filter(|(_, offset)| *offset >= 0).collect())
+    Ok(partitions.filter(|(_, offset)| *offset >= 0).collect_tree())
 }
 
 /// A group's description, from either the classic or the consumer protocol.

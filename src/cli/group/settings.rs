@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
+use highwater_metadata::collect::Collect as _;
 use serde_json::json;
 
 use super::args::SettingsArgs;
@@ -28,7 +29,7 @@ pub(super) fn of(client: &mut KafkaConnection, group: &str) -> Result<BTreeMap<S
     let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
     let result = client.call(1, &request)?.results.pop().unwrap_or_default();
     check_code(result.error_code, result.error_message.as_deref())?;
-    Ok(result.configs.into_iter().map(|entry| (entry.name, entry.value.unwrap_or_default())).collect())
+    Ok(result.configs.into_iter().map(|entry| (entry.name, entry.value.unwrap_or_default())).collect_tree())
 }
 
 /// Prints the settings that it has changed, or all of them.

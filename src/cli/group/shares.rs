@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_queues::wire::{QueueReply, QueueStatus};
 use highwater_shards::reactor::clock;
 use serde_json::{Value, json};
@@ -46,7 +47,7 @@ pub(super) fn starts(
     name: &str,
 ) -> Result<BTreeMap<TopicAndIndex, i64>, Failure> {
     let start = |status: Option<QueueStatus>| status.map_or(-1, |status| status.start.cast_signed());
-    Ok(statuses(client, name)?.into_iter().map(|(at, status)| (at, start(status))).collect())
+    Ok(statuses(client, name)?.into_iter().map(|(at, status)| (at, start(status))).collect_tree())
 }
 
 /// Returns the error code of each partition that was refused.
@@ -72,7 +73,7 @@ pub(super) fn alter(
     let refusals = all.filter(|(_, reported)| reported.error_code != 0);
     Ok(refusals
         .map(|(topic, reported)| ((topic.topic_name.clone(), reported.partition_index), reported.error_code))
-        .collect())
+        .collect_tree())
 }
 
 pub(super) fn describe(

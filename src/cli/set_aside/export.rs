@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use clap::{Args, ValueEnum};
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::batch::{Compression, OUTSIDE_CRC_BYTES};
 use highwater_shards::transaction::Outcome;
 use serde::Serialize;
@@ -141,7 +142,7 @@ impl ExportArgs {
     ) -> Result<(), Failure> {
         let firsts = contents.segments.iter().enumerate();
         let mut due: BTreeMap<_, Option<(SetAsideBatch, SetAsideReader<'_>)>> =
-            firsts.map(|(index, (first, _))| ((*first, index), None)).collect();
+            firsts.map(|(index, (first, _))| ((*first, index), None)).collect_tree();
         let (mut progress, mut seen) = (ProgressLine::new(), BTreeSet::new());
         while let Some(((place, index), open)) = due.pop_first() {
             let mut reader = match open {

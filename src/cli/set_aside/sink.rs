@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::batch::{BatchProducer, BatchWriter, Compression, Record};
 use highwater_shards::ids::Sequence;
 use highwater_shards::reactor::clock::wall_ms;
@@ -212,7 +213,7 @@ fn config(client: &mut KafkaConnection, topic: &str) -> Result<BTreeMap<String, 
     let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
     let result = client.call(1, &request)?.results.pop().ok_or_else(unanswered)?;
     check_code(result.error_code, result.error_message.as_deref())?;
-    Ok(result.configs.into_iter().filter_map(|it| Some((it.name, it.value?))).collect())
+    Ok(result.configs.into_iter().filter_map(|it| Some((it.name, it.value?))).collect_tree())
 }
 
 fn unanswered() -> Failure {

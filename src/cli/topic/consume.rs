@@ -5,6 +5,7 @@ use std::io::{IsTerminal as _, Write};
 use std::ops::Range;
 
 use clap::Args;
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::Offset;
 
 use super::format::{JsonRecord, Template};
@@ -137,7 +138,7 @@ impl ConsumeArgs {
             };
             (index, start.max(first)..if self.follow { i64::MAX } else { end })
         };
-        Ok(ends.into_iter().map(range).collect())
+        Ok(ends.into_iter().map(range).collect_tree())
     }
 
     fn offsets(&self, router: &mut LeaderRouter<'_>, timestamp: i64) -> Result<BTreeMap<i32, i64>, Failure> {

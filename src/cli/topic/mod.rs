@@ -17,6 +17,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::TopicId;
 use serde_json::{Value, json};
 
@@ -332,9 +333,12 @@ fn topic_configs<S: Read + Write>(
     let answer = client.call(1, &request)?;
     let own = answer.results.into_iter().map(|result| {
         let given = result.configs.into_iter().filter(|config| config.config_source == SOURCE_TOPIC);
-        (result.resource_name, given.map(|config| (config.name, config.value.unwrap_or_default())).collect())
+        (
+            result.resource_name,
+            given.map(|config| (config.name, config.value.unwrap_or_default())).collect_tree(),
+        )
     });
-    Ok(own.collect())
+    Ok(own.collect_tree())
 }
 
 fn describe_text(

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::Offset;
 
 use super::{LeaderAddress, leaders, metadata};
@@ -60,7 +61,7 @@ impl<'a> LeaderRouter<'a> {
     ) -> Result<Self, Failure> {
         let all = answer.topics.iter().flat_map(|topic| &topic.partitions);
         let chosen = all.clone().filter(|p| target.partition.is_none_or(|index| index == p.partition_index));
-        let partitions: BTreeMap<_, _> = chosen.map(|p| (p.partition_index, p.leader_id)).collect();
+        let partitions: BTreeMap<_, _> = chosen.map(|p| (p.partition_index, p.leader_id)).collect_tree();
         if partitions.is_empty() {
             return Err(refused(format!(
                 "{target}: the topic has {}, counted from 0",

@@ -5,12 +5,13 @@ use std::fs;
 
 use super::host::KernelFiles;
 use super::node::LimitSource;
+use highwater_metadata::collect::Collect as _;
 use highwater_node::config::{CoreId, parse_cores};
 
 type CoreSet = BTreeSet<CoreId>;
 
 fn cores(list: &str) -> CoreSet {
-    parse_cores(list).unwrap_or_default().into_iter().collect()
+    parse_cores(list).unwrap_or_default().into_iter().collect_tree()
 }
 
 /// Returns the interrupts of a device in `sys`, and the cores on which they fall.
@@ -25,13 +26,13 @@ pub fn of_device(host: &KernelFiles, device: &str) -> Option<(Vec<String>, CoreS
         let list = |file: &str| host.value(&format!("proc/irq/{irq}/{file}")).filter(|list| !list.is_empty());
         cores(&list("effective_affinity_list").or_else(|| list("smp_affinity_list")).unwrap_or_default())
     };
-    let all: CoreSet = numbers.iter().flat_map(falls_on).collect();
+    let all: CoreSet = numbers.iter().flat_map(falls_on).collect_tree();
     (!all.is_empty()).then(|| (numbers.iter().map(u32::to_string).collect(), all))
 }
 
 pub fn network_cards(host: &KernelFiles) -> BTreeSet<String> {
     let cards = fs::read_dir(host.root.join("sys/class/net")).into_iter().flatten().flatten();
-    cards.filter_map(|card| card.file_name().into_string().ok()).collect()
+    cards.filter_map(|card| card.file_name().into_string().ok()).collect_tree()
 }
 
 /// Returns the cores to which the running node has pinned shards.
@@ -42,5 +43,5 @@ pub fn shard_cores(host: &KernelFiles, node: &LimitSource) -> CoreSet {
     let allowed = shards.filter_map(|task| {
         Some(cores(&host.words(&format!("{task}/status"), "Cpus_allowed_list:")?.concat()))
     });
-    allowed.filter(|cores| cores.len() == 1).flatten().collect()
+    allowed.filter(|cores| cores.len() == 1).flatten().collect_tree()
 }

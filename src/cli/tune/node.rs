@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use super::host::KernelFiles;
+use highwater_metadata::collect::Collect as _;
 use highwater_node::runtime::data_dir::LOCK;
 
 const UNIT: &str = "highwater.service";
@@ -112,7 +113,7 @@ fn unit(host: &KernelFiles) -> Option<String> {
         .flat_map(|file| fs::read_dir(host.root.join(format!("{file}.d"))).into_iter().flatten().flatten())
         .filter(|entry| entry.path().extension().is_some_and(|ending| ending == "conf"))
         .map(|entry| (entry.file_name(), fs::read_to_string(entry.path()).unwrap_or_default()))
-        .collect();
+        .collect_tree();
     Some(drop_ins.values().fold(unit, |all, text| all + "\n" + text))
 }
 

@@ -18,6 +18,7 @@ use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
 use crate::kafka::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{Endpoint, Image, NodeInfo, PartitionState, Topic};
 
 /// How long the nodes may take to describe a new topic, and to say who leads.
@@ -135,7 +136,7 @@ impl MetadataRefresher {
                 (_, name) => Err(Error::no_topic(name)),
             };
             if outcome.is_ok() {
-                self.refresh_settings(topic.into_iter().collect()).await;
+                self.refresh_settings(topic.into_iter().collect_tree()).await;
                 return outcome;
             }
             self.turn(self.nodes.len());
@@ -247,7 +248,7 @@ impl MetadataRefresher {
             let Some(id) = image.topic(&returned.resource_name).map(|topic| topic.id) else { continue };
             let Some(topic) = image.remove_topic(id) else { continue };
             let config = returned.configs.into_iter().filter_map(|config| Some((config.name, config.value?)));
-            image.put_topic(Topic { config: Arc::new(config.collect()), ..Topic::clone(&topic) });
+            image.put_topic(Topic { config: Arc::new(config.collect_tree()), ..Topic::clone(&topic) });
         }
         self.publish(image);
     }

@@ -24,6 +24,7 @@ use super::{Settings, Topic};
 use crate::config::{Config, LoadedConfig, Memory, memory_limit};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{Error, ErrorKind};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::runtime::boot::Node;
@@ -360,7 +361,7 @@ impl OnCores {
                         .services
                         .iter()
                         .filter_map(|(name, (topic, _))| Some((name.clone(), topic.0.partitions?)))
-                        .collect(),
+                        .collect_tree(),
                     memory: memory.of_connections(),
                     frame_bytes_max: kafka.request_bytes_max as usize,
                     unsent_bytes_max: kafka.unsent_bytes_max as usize,
@@ -386,7 +387,7 @@ impl OnCores {
             protocols: listening.collect(),
             host: Some(Arc::new(make_host)),
             has_resident: waiting.is_some(),
-            services: self.services.keys().cloned().collect(),
+            services: self.services.keys().cloned().collect_tree(),
         };
         Ok((extensions, waiting, hosts))
     }
@@ -432,7 +433,7 @@ impl OnCores {
             });
             (name.clone(), seen)
         };
-        self.services.iter().map(create).collect()
+        self.services.iter().map(create).collect_tree()
     }
 }
 

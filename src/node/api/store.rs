@@ -11,6 +11,7 @@ use futures_util::Stream;
 use super::events::ImageWatcher;
 use super::handle_env::HandleEnv;
 use crate::handle::{Error, Pending, Result, block_on_for, wait_on};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::key_values::{KeyValues, StoreOp};
 use crate::metadata::request::{Reply, Request, Why};
 
@@ -120,7 +121,7 @@ impl Stream for Changes {
         while self.queue.is_empty() {
             let Ok(image) = std::task::ready!(self.watcher.poll(cx)) else { return Poll::Ready(None) };
             let Self { prefix, seen, queue, .. } = &mut *self;
-            let mut old = std::mem::replace(seen, image.store.list(prefix).into_iter().collect());
+            let mut old = std::mem::replace(seen, image.store.list(prefix).into_iter().collect_tree());
             let changed = seen.iter().filter(|(key, value)| old.remove(*key).as_ref() != Some(value));
             queue.extend(changed.map(|(key, value)| (key.clone(), Some(value.clone()))));
             queue.extend(old.into_keys().map(|key| (key, None)));

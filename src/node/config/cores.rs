@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use super::Cores;
+use crate::metadata::collect::Collect as _;
 
 /// A CPU core, identified by its number in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -87,7 +88,7 @@ pub struct HostCpus {
 impl HostCpus {
     /// Returns a host with `cores` cores and nothing else running on it.
     pub fn of(cores: u16) -> Self {
-        let all: BTreeSet<CoreId> = (0..cores).map(CoreId).collect();
+        let all: BTreeSet<CoreId> = (0..cores).map(CoreId).collect_tree();
         Self { online: all.clone(), allowed: all, ..Self::default() }
     }
 }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use super::Topology;
 use super::cores::{CoreId, CorePlan, HostCpus, parse_cores};
+use crate::metadata::collect::Collect as _;
 
 /// Maximum size in bytes of a file in /proc or /sys. Larger files are ignored. In practice, these
 /// files are far smaller.
@@ -30,7 +31,7 @@ impl CoreClaims {
     /// cores stay locked.
     pub fn keep(&mut self, plan: &CorePlan) {
         let pinned: BTreeSet<CoreId> =
-            plan.control.iter().chain(plan.shards.iter().flatten()).copied().collect();
+            plan.control.iter().chain(plan.shards.iter().flatten()).copied().collect_tree();
         self.held.retain(|core, _| pinned.contains(core));
     }
 }
@@ -64,13 +65,13 @@ impl HostCpus {
     pub fn read() -> Self {
         let fallback = || {
             let count = std::thread::available_parallelism().map_or(1, |n| n.get());
-            (0..u16::try_from(count).unwrap_or(CoreId::MAX.0)).map(CoreId).collect::<BTreeSet<_>>()
+            (0..u16::try_from(count).unwrap_or(CoreId::MAX.0)).map(CoreId).collect_tree::<BTreeSet<_>>()
         };
         let allowed =
             text("/proc/self/status").and_then(|status| allowed_in_status(&status)).unwrap_or_else(fallback);
         let online = text("/sys/devices/system/cpu/online")
             .and_then(|list| parse_cores(list.trim()))
-            .map_or_else(|| allowed.clone(), |cores| cores.into_iter().collect());
+            .map_or_else(|| allowed.clone(), |cores| cores.into_iter().collect_tree());
         let quota = groups("cpu").iter().filter_map(|group| quota_in(group)).min();
         Self {
             topology: topology_in(Path::new("/sys/devices/system"), &online),
@@ -92,10 +93,10 @@ fn topology_in(system: &Path, online: &BTreeSet<CoreId>) -> Topology {
     let of_node =
         |CoreId(node)| cores(format!("node/node{node}/cpulist")).into_iter().map(move |core| (core, node));
     Topology {
-        physical: online.iter().filter_map(|&core| Some((core, first_of(core)?))).collect(),
+        physical: online.iter().filter_map(|&core| Some((core, first_of(core)?))).collect_tree(),
         // NUMA nodes are listed like cores.
-        numa: cores("node/online".into()).into_iter().flat_map(of_node).collect(),
-        isolated: cores("cpu/isolated".into()).into_iter().collect(),
+        numa: cores("node/online".into()).into_iter().flat_map(of_node).collect_tree(),
+        isolated: cores("cpu/isolated".into()).into_iter().collect_tree(),
     }
 }
 
@@ -159,7 +160,7 @@ fn text(path: impl AsRef<Path>) -> Option<String> {
 /// Returns the cores in the line `Cpus_allowed_list:` of /proc/self/status.
 fn allowed_in_status(status: &str) -> Option<BTreeSet<CoreId>> {
     let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
-    let cores: BTreeSet<CoreId> = parse_cores(list.trim())?.into_iter().collect();
+    let cores: BTreeSet<CoreId> = parse_cores(list.trim())?.into_iter().collect_tree();
     (!cores.is_empty()).then_some(cores)
 }
 

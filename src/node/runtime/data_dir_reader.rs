@@ -11,6 +11,7 @@ use highwater_shards::log::disk::{DiskError, FileName, FileNo, FolderName};
 use highwater_shards::log::storage::claims::NodeFiles;
 
 use super::data_dir::DataDir;
+use crate::metadata::collect::Collect as _;
 
 pub(super) struct DataDirReader<'a>(pub &'a DataDir);
 
@@ -53,7 +54,7 @@ impl NodeFiles for DataDirReader<'_> {
 
     fn folders(&mut self) -> BTreeSet<PartitionId> {
         let named = |entry: DirEntry| Some(FolderName::parse(entry.file_name().to_str()?)?.0);
-        entries(&self.0.partitions()).filter_map(named).collect()
+        entries(&self.0.partitions()).filter_map(named).collect_tree()
     }
 
     fn has_segments(&mut self, partition: PartitionId) -> bool {

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use super::Snapshot;
 use super::data_dir::PARTITIONS;
 use crate::control::membership::change::MembershipChangeResult;
+use crate::metadata::collect::Collect as _;
 use crate::metadata::operation::{LogDir, Report};
 use crate::metadata::request::{Refusal, Why};
 
@@ -29,7 +30,7 @@ pub(super) async fn log_dir(snapshot: oneshot::Receiver<Snapshot>, path: PathBuf
             path: std::path::absolute(&path)?.display().to_string(),
             total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
             usable_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
-            log_bytes: shards.into_iter().flat_map(|stats| stats.log_bytes).collect(),
+            log_bytes: shards.into_iter().flat_map(|stats| stats.log_bytes).collect_tree(),
         })
     };
     let dir = spawn_blocking(look).await.map_err(|_| busy())?;

@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use super::{Command, ask};
 use crate::control::PARTITIONS_PER_REQUEST_MAX;
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{Image, Topic};
 use crate::metadata::key_values::StoreOp;
 use crate::metadata::quotas::QuotaChange;
@@ -110,7 +111,7 @@ fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<Re
         add("cluster setting", key, vec![Request::AlterConfigs { resources, validate_only: false }]);
     }
     let all = AclFilter::default();
-    let present: BTreeSet<_> = now.security.acls.matching(&all).collect();
+    let present: BTreeSet<_> = now.security.acls.matching(&all).collect_tree();
     let mut acls: Vec<_> = backup.security.acls.matching(&all).filter(|acl| !present.contains(acl)).collect();
     // Denials come first, and all ACLs before users and topics, so that nobody has too many rights in between.
     acls.sort_by_key(|acl| acl.permission != Permission::Deny);
@@ -129,7 +130,7 @@ fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<Re
         );
     }
     for (entity, rates) in backup.quotas.iter().filter(|(entity, _)| !now.quotas.contains_key(*entity)) {
-        let rates = rates.iter().map(|(quota, rate)| (*quota, Some(*rate))).collect();
+        let rates = rates.iter().map(|(quota, rate)| (*quota, Some(*rate))).collect_tree();
         let changes = vec![QuotaChange { entity: entity.clone(), rates }];
         add("quota", &format!("{entity:?}"), vec![Request::AlterQuotas { changes, validate_only: false }]);
     }

@@ -20,6 +20,7 @@ use super::fronts::{Fronts, ShardExtensions};
 use super::{NodeError, data_dir_reader, listeners};
 use crate::config::{Config, CorePlan, Memory, memory_limit};
 use crate::kafka::{Kafka, KafkaConfig};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::declarations::PRODUCER_ID_EXPIRY_MS;
 use crate::metadata::image::Image;
 
@@ -53,7 +54,8 @@ pub(super) fn shard_setups(
         file >> 20,
         (most * count as u64) >> 20
     );
-    let stored = ShardPlacements::new(image.local_shards().collect(), arrivals.iter().cloned().collect());
+    let stored =
+        ShardPlacements::new(image.local_shards().collect_tree(), arrivals.iter().cloned().collect_tree());
     let replicas = |partition| {
         let own = image.partition(partition).filter(|state| state.replicas.contains(&config.cluster.node_id));
         own.map_or(0, |state| state.replicas.len())

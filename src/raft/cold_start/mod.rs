@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
 use highwater_shards::marks::{self, RareBranch};
 use openraft::Instant as _;
@@ -166,7 +167,9 @@ impl<N: Network> VoterPoller<N> {
     pub async fn begin(self, wait: Option<ElectionWait>) -> Option<impl Future<Output = ()>> {
         let configs = self.group.with_raft_state(|state| {
             let configs = state.membership_state.effective().membership().get_joint_config().iter();
-            configs.map(|voters| voters.iter().copied().filter_map(node_id).collect()).collect::<Vec<_>>()
+            configs
+                .map(|voters| voters.iter().copied().filter_map(node_id).collect_tree())
+                .collect::<Vec<_>>()
         });
         // An error means that the group has ended, which an event reports.
         let configs: Vec<BTreeSet<NodeId>> = configs.await.ok()?;

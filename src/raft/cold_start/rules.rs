@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
 
 use crate::types::{LogId, raft_id};
@@ -83,7 +84,7 @@ impl ColdStart {
     /// Returns the other voters that have not answered.
     pub fn missing(&self) -> BTreeSet<NodeId> {
         let voters = self.configs.iter().flatten().copied();
-        voters.filter(|voter| *voter != self.me && !self.answers.contains_key(voter)).collect()
+        voters.filter(|voter| *voter != self.me && !self.answers.contains_key(voter)).collect_tree()
     }
 
     /// Returns when the wait ends at the latest, once it has begun.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_base::task::spawn_local;
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::{mpsc, watch};
@@ -365,7 +366,7 @@ async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<
 async fn respond_with_members(raft: Raft, call: Incoming) {
     let members = raft.0.group.with_raft_state(|state| {
         let nodes = state.membership_state.effective().nodes();
-        nodes.filter_map(|(id, member)| Some((node_id(*id)?, member.clone()))).collect::<MembersById>()
+        nodes.filter_map(|(id, member)| Some((node_id(*id)?, member.clone()))).collect_tree::<MembersById>()
     });
     match members.await {
         Ok(members) if !members.is_empty() => founding::answer(call, &members),

@@ -18,6 +18,7 @@ use crate::kafka::messages::groups::{
     OffsetFetchRequestGroup, OffsetFetchRequestTopics,
 };
 use crate::metadata::cluster_id::ClusterId;
+use crate::metadata::collect::Collect as _;
 
 /// Lower bound of the request timeout.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -266,7 +267,7 @@ impl GroupMemberTask {
             self.env.mark_metadata_stale();
         }
         let target = assigned.map(|all| {
-            all.into_iter().filter(is_own).flat_map(|of| of.partitions).map(i32::cast_unsigned).collect()
+            all.into_iter().filter(is_own).flat_map(|of| of.partitions).map(i32::cast_unsigned).collect_tree()
         });
         self.membership.on_answer(answer.member_epoch, target);
         let mut state = self.member.lock();

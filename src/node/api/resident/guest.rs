@@ -22,6 +22,7 @@ use super::retention::RetentionGuard;
 use super::saves::{SaveThread, SaveThreadJob};
 use crate::config::Config;
 use crate::handle::{Error, ErrorKind, Result, block_on};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::topic_config::TopicDefaults;
 
 /// Backoff between two requests to change retention.
@@ -104,7 +105,7 @@ impl<R: Resident> ResidentGuest<R> {
 
     /// Asks to keep the records of the topics that this shard replays.
     fn review_retention(&mut self, cx: &mut GuestContext<'_>) {
-        let ids: BTreeSet<_> = self.followed.keys().map(|partition| partition.topic).collect();
+        let ids: BTreeSet<_> = self.followed.keys().map(|partition| partition.topic).collect_tree();
         let topics = ids.into_iter().filter_map(|id| cx.view.topic_by_id(id).map(|topic| &**topic));
         let topics = topics.filter(|topic| !self.runner.state.tolerates_gaps(&topic.name));
         if let Some(request) = self.retention.review(cx.view, topics) {

@@ -15,6 +15,7 @@ use highwater_shards::ids::{LeaderEpoch, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use crate::descriptors::wait_to_open;
+use crate::metadata::collect::Collect as _;
 use crate::metadata::envelope::{self, Schema};
 use crate::metadata::image::Image;
 use crate::store::folder::{Folder as _, FsFolder};
@@ -122,7 +123,7 @@ fn save(folder: &FsFolder, partition: PartitionId, saved: &ResidentSnapshot) -> 
 
 fn sweep(folder: &FsFolder, image: &Image) -> io::Result<()> {
     let entries = wait_to_open(folder.path(), std::fs::read_dir)?;
-    let kept: BTreeSet<String> = image.local_shards().map(|(partition, _)| name(partition)).collect();
+    let kept: BTreeSet<String> = image.local_shards().map(|(partition, _)| name(partition)).collect_tree();
     for entry in entries {
         let entry = entry?;
         if !kept.contains(&*entry.file_name().to_string_lossy()) {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub use super::no_report::NoReportReason;
 use super::set_aside::SetAsideInventory;
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::text::command;
 
@@ -131,7 +132,8 @@ impl DamageSurvey {
         let mut findings: Vec<DamageFinding> = findings.collect();
         // A follower repairs from its leader, so it needs what its leader needs.
         let elected = findings.iter().filter(|finding| finding.is_elected());
-        let needs: BTreeMap<_, _> = elected.map(|it| (it.name(), (it.next, it.waits_for.clone()))).collect();
+        let needs: BTreeMap<_, _> =
+            elected.map(|it| (it.name(), (it.next, it.waits_for.clone()))).collect_tree();
         for finding in findings.iter_mut().filter(|finding| finding.state == RepairStateJson::Waiting) {
             if let Some(need) = needs.get(&finding.name()) {
                 (finding.next, finding.waits_for) = need.clone();
@@ -316,7 +318,7 @@ pub mod samples {
             partitions: [state].into_iter().collect(),
             config: Default::default(),
         });
-        DamageSurvey::of(&image, replicas.into_iter().zip(answers).collect())
+        DamageSurvey::of(&image, replicas.into_iter().zip(answers).collect_tree())
     }
 }
 

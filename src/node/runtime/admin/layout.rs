@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
 
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{Capabilities, FeatureLevel, Image};
 use crate::metadata::placement::Placement;
 
@@ -72,7 +73,7 @@ impl ClusterLayout {
             )
         });
         let has_pins = image.feature_level >= FeatureLevel::BALANCE;
-        let (nodes, partitions, unable) = (nodes.collect(), Vec::new(), BTreeMap::new());
+        let (nodes, partitions, unable) = (nodes.collect_tree(), Vec::new(), BTreeMap::new());
         let mut layout = Self { placement, nodes, partitions, under_replicated: 0, has_pins, unable };
         for topic in image.topics() {
             let unable = image.nodes.keys().filter(|node| !only_moving && !image.can_serve(**node, topic));

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use zeroize::Zeroizing;
 
 use crate::config::{Remote, read_text};
+use crate::metadata::collect::Collect as _;
 
 const CREDENTIALS_BYTES_MAX: usize = 64 * 1024;
 
@@ -63,7 +64,8 @@ fn variables(config: &Remote, family: &str) -> Result<(CredentialVariables, Stri
         None => {
             let texts = std::env::vars_os()
                 .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-            let all = texts.map(|(name, value)| (name.to_ascii_lowercase(), Zeroizing::new(value))).collect();
+            let all =
+                texts.map(|(name, value)| (name.to_ascii_lowercase(), Zeroizing::new(value))).collect_tree();
             (all, format!("the variables {}*", family.to_ascii_uppercase()))
         }
     };

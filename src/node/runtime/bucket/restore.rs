@@ -14,6 +14,7 @@ use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
+use crate::metadata::collect::Collect as _;
 use crate::metadata::request::Request;
 use crate::metadata::services::Purpose;
 use crate::metadata::slots::{is_internal, new_offsets_topic};
@@ -91,7 +92,7 @@ pub(super) async fn run(
         partitions: of.partitions,
         offsets: of.offsets,
         bytes: of.bytes,
-        ranges: of.ranges().collect(),
+        ranges: of.ranges().collect_tree(),
     });
     let mut report = BucketRestoreReport {
         cluster_id: image.cluster_id.to_string(),

@@ -22,6 +22,7 @@ use tokio::time::timeout;
 
 use super::CHECK_INTERVAL;
 use crate::control::balancing::{BalancerConfig, BalancerStatus, LoadReport, NodeBalancer};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{FeatureLevel, Image};
 use crate::metadata::request::{Reply, Request};
 use crate::net::body::{Schema, open, seal};
@@ -146,7 +147,7 @@ impl BalancerDriver {
         let image = self.image();
         let plan = move || {
             let decode = |(node, bytes): (NodeId, Bytes)| Some((node, open(BALANCER_SCHEMA, &bytes).ok()?));
-            let reports: BTreeMap<_, _> = answers.into_iter().flatten().filter_map(decode).collect();
+            let reports: BTreeMap<_, _> = answers.into_iter().flatten().filter_map(decode).collect_tree();
             balancer.handle_reports(now, &image, &reports);
             for asker in askers {
                 // The requester may be gone.

@@ -21,6 +21,7 @@ use crate::control::membership::change::{Change, MembershipChangeError};
 use crate::control::membership::{
     Admission, Input, LogMember, LogState, MembershipContext, MembershipManager, Output, Ticket, VACANT,
 };
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::net::peers::Peers;
@@ -106,7 +107,7 @@ impl MembershipDriver {
         let log = LogState {
             term: status.term,
             leader: status.leader,
-            members: status.members.iter().map(member).collect(),
+            members: status.members.iter().map(member).collect_tree(),
             is_joint: status.is_joint,
             is_full: self.raft.is_full(),
             predecessor: status.predecessor,

@@ -49,6 +49,7 @@ use crate::control::lease::LeaseDurations;
 use crate::control::liveness::{GossipStateChange, Hint};
 use crate::control::membership::change::{Change, MembershipChangeError, MembershipChangeResult};
 use crate::control::{self, ProposalId, membership};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::command::Entry;
 use crate::metadata::image::{Endpoint, Image, Incarnation};
 use crate::metadata::request::{Reply, Request};
@@ -566,7 +567,7 @@ impl ClusterDriver {
                 ));
             }
             let members = founders.members().iter().map(|member| (member.node, calls::raft_member(member)));
-            match raft.initialize(&members.collect()).await {
+            match raft.initialize(&members.collect_tree()).await {
                 Ok(()) | Err(AdminError::Initialized) => {}
                 Err(error) => return Err(NodeError::Raft(RaftError::Fatal(error.to_string()))),
             }

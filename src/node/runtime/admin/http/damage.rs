@@ -19,6 +19,7 @@ use serde::Deserialize;
 use super::operations::{read, respond};
 use super::{RouteResponse, cluster, not_allowed};
 use crate::control::membership::change::MembershipChangeError;
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::runtime::admin::page::{AdminPage, RepairCommand};
 
@@ -93,5 +94,5 @@ fn losses(image: &Image, body: &[u8]) -> Result<RepairCommands, MembershipChange
             .ok_or_else(|| MembershipChangeError::refused(format!("{name}:{partition} does not exist")))?;
         all.entry(node).or_default().push(topic.partition_id(partition));
     }
-    Ok(all.into_iter().map(|(node, partitions)| (node, RepairCommand::AcceptLoss(partitions))).collect())
+    Ok(all.into_iter().map(|(node, partitions)| (node, RepairCommand::AcceptLoss(partitions))).collect_tree())
 }

@@ -17,6 +17,7 @@ use crate::groups::GroupOffset;
 use crate::kafka::messages::offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
 };
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::runtime::{Command, ask};
 
@@ -39,7 +40,7 @@ pub(super) fn local(snapshot: &Snapshot) -> WatermarksByPartition {
     let Some((status, _)) = &snapshot.raft else { return WatermarksByPartition::new() };
     let is_in_sync = |id| snapshot.image.partition(id).is_some_and(|state| state.isr.contains(&status.node));
     let replicas = snapshot.shards.iter().flat_map(|(_, stats)| stats).flat_map(|stats| &stats.partitions);
-    replicas.filter(|r| is_in_sync(r.partition)).map(|r| (r.partition, r.high_watermark.0)).collect()
+    replicas.filter(|r| is_in_sync(r.partition)).map(|r| (r.partition, r.high_watermark.0)).collect_tree()
 }
 
 /// Returns the high watermarks needed to compute consumer lag. They come from local in-sync replicas where possible.

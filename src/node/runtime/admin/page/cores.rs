@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::query::{CoreDetail, PageQuery, ReplicaFigures, StallFigures};
 use super::{AdminPage, ROWS_MAX, off_core, topic_name};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 
 /// Up to this many cores in a cluster, each gets a column.
@@ -49,7 +50,7 @@ impl DetailScope {
             }
             Self::All | Self::Around(_) => {}
         }
-        cores.into_iter().map(|(core, _)| core).collect()
+        cores.into_iter().map(|(core, _)| core).collect_tree()
     }
 }
 

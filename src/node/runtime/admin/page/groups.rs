@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::query::{GroupFigures, PageQuery};
 use super::{AdminPage, FiguresByReplica, ROWS_MAX, off_core, topic_name};
 use crate::groups::subscription::Assignment;
+use crate::metadata::collect::Collect as _;
 use crate::metadata::groups::{CONSUMER, StoredGroup};
 use crate::metadata::image::Image;
 
@@ -70,12 +71,12 @@ impl GroupViewData {
             StoredGroup::Consumer(group) => group.members.len(),
         };
         let members: BTreeMap<&str, usize> =
-            self.image.groups().map(|(name, group)| (&**name, count(group))).collect();
+            self.image.groups().map(|(name, group)| (&**name, count(group))).collect_tree();
         let mut rows = Vec::new();
         for (coordinator, groups) in &self.groups {
             for GroupFigures { name, state, offsets } in groups {
                 let topics: BTreeSet<_> =
-                    offsets.iter().flatten().map(|(id, _)| topic_name(&self.image, *id)).collect();
+                    offsets.iter().flatten().map(|(id, _)| topic_name(&self.image, *id)).collect_tree();
                 // A sum without one of its partitions would be too low, so it is unknown instead.
                 let lag: Option<u64> =
                     offsets.as_ref().and_then(|all| all.iter().map(|(id, at)| self.lag(*id, *at)).sum());
@@ -95,7 +96,8 @@ impl GroupViewData {
     fn detail(&self, skip: usize) -> Option<String> {
         let group = self.groups.values().flatten().next()?;
         let owners = owners(&self.image, &group.name);
-        let mut offsets: BTreeMap<PartitionId, Option<u64>> = owners.keys().map(|id| (*id, None)).collect();
+        let mut offsets: BTreeMap<PartitionId, Option<u64>> =
+            owners.keys().map(|id| (*id, None)).collect_tree();
         offsets.extend(group.offsets.iter().flatten().map(|(id, at)| (*id, Some(*at))));
         let mut partitions: Vec<_> =
             offsets.into_iter().map(|(id, at)| (id, at, at.and_then(|at| self.lag(id, at)))).collect();

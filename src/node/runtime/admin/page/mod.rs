@@ -43,6 +43,7 @@ pub(in crate::runtime) use self::local::LocalQueryHandler;
 pub(super) use self::query::{ExcerptPosition, RepairCommand};
 use self::query::{PageQuery, ReplicaFigures, SCHEMA};
 use crate::config::{AdminMessages, Config};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::metadata::topic_config::TopicDefaults;
 use crate::net::body::{open, seal};
@@ -116,7 +117,7 @@ impl NodeAnswers {
         FiguresByReplica(
             nodes
                 .flat_map(|(node, all)| all.into_iter().map(move |one| ((one.state.partition, node), one)))
-                .collect(),
+                .collect_tree(),
         )
     }
 }

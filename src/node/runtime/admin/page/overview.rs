@@ -14,6 +14,7 @@ use super::query::{CoreFigures, NodeFigures, PageQuery};
 use super::{AdminPage, NodeAnswers, off_core};
 use crate::control::forming::OtherCluster;
 use crate::control::outages::outages;
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{DiskId, Image, NodeInfo};
 use crate::net::CallError;
 use crate::runtime::admin::damage::DamageSurvey;
@@ -92,7 +93,7 @@ fn render(
     };
     let (health, mut problems) = facts.diagnose(bucket);
     problems.splice(..0, other_clusters.iter().map(other_cluster_problem));
-    let voters = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect();
+    let voters = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect_tree();
     let outages = outages(image, &voters);
     problems.extend(facts.rack_problem(&outages));
     problems.extend(fallback);
@@ -147,7 +148,7 @@ fn nodes(snapshot: &Snapshot, answers: &NodeAnswers) -> Vec<NodeRow> {
     for leader in image.topics().flat_map(|topic| &topic.partitions).filter_map(|state| state.leader) {
         *leaders.entry(leader).or_default() += 1;
     }
-    let loads: BTreeMap<_, _> = image.loads().collect();
+    let loads: BTreeMap<_, _> = image.loads().collect_tree();
     let mut nodes = Vec::new();
     for (id, answer) in &answers.0 {
         let info = &image.nodes[id];

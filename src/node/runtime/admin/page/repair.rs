@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::query::{PageQuery, RepairCommand, SCHEMA};
 use super::{AdminPage, NodeAnswers, off_core};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::net::CallError;
 use crate::net::body::open;
@@ -40,7 +41,7 @@ impl NodeAnswers {
         image: &Image,
     ) -> BTreeMap<NodeId, Result<T, NoReportReason>> {
         let mut reports: BTreeMap<_, _> =
-            image.nodes.keys().map(|node| (*node, Err(NoReportReason::Down))).collect();
+            image.nodes.keys().map(|node| (*node, Err(NoReportReason::Down))).collect_tree();
         for (node, answer) in &self.0 {
             let report = match answer {
                 Ok(bytes) => open(SCHEMA, bytes).unwrap_or(Err(NoReportReason::TooOld)),

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::query::PageQuery;
 use super::{AdminPage, LocalQueryHandler, messages, off_core};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Topic;
 use crate::metadata::services::Purpose;
 use crate::runtime::admin::services::ServiceSummary;
@@ -53,7 +54,7 @@ impl AdminPage {
                     let details = |node| details.get(node)?.get(&id).cloned();
                     let status =
                         |node| Some((nodes.get(node)?.get(&id)?.clone(), details(node).unwrap_or_default()));
-                    (state.leader, state.replicas.iter().map(|node| (*node, status(node))).collect())
+                    (state.leader, state.replicas.iter().map(|node| (*node, status(node))).collect_tree())
                 });
                 let mut service = ServiceSummary::new(&topic.name, heard.collect(), clock::wall_ms());
                 service.replicas.retain(|_| service.name == name);

@@ -10,6 +10,7 @@ use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::{AuthenticatedPeerConn, ToDriver};
 
 use super::{ClusterDriver, ClusterEffect, ClusterPhase, TaskResult};
+use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{Image, NodeInfo};
 use crate::net::peers::{Registration, Stream};
 use crate::runtime::fronts::Fronts;
@@ -25,7 +26,9 @@ impl ClusterDriver {
         if let ClusterPhase::Running(running) = &self.state
             && image.nodes.get(&self.member.node).is_some_and(|me| me.incarnation == running.incarnation)
         {
-            running.raft.set_active(image.nodes.keys().copied().filter(|id| image.is_active(*id)).collect());
+            running
+                .raft
+                .set_active(image.nodes.keys().copied().filter(|id| image.is_active(*id)).collect_tree());
         }
         let nodes = || {
             let registration =
