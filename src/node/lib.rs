@@ -27,17 +27,19 @@ use highwater_base::entropy;
 use highwater_base::text;
 #[cfg(feature = "node")]
 use highwater_base::{descriptors, error, handle};
-#[cfg(all(any(doc, test), feature = "glommio"))]
+#[cfg(feature = "glommio")]
+#[allow(unused_imports, reason = "for links in the documentation")]
 use highwater_shards::reactor::glommio;
-#[cfg(all(doc, feature = "node"))]
+#[cfg(feature = "node")]
+#[allow(unused_imports, reason = "for links in the documentation")]
 use {
     api::*,
     config::{Config, Cores},
     handle::Result,
 };
 use {
-    highwater_control as control, highwater_gossip as swim, highwater_groups as groups,
-    highwater_kafka as kafka, highwater_metadata as metadata,
+    highwater_control as control, highwater_gossip as swim, highwater_kafka as kafka,
+    highwater_metadata as metadata,
 };
 #[cfg(feature = "node")]
-use {highwater_net as net, highwater_raft as raft, highwater_store as store};
+use {highwater_groups as groups, highwater_net as net, highwater_raft as raft, highwater_store as store};

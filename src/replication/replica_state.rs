@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 const FIXED_REGISTRATION: RegistrationEpoch = RegistrationEpoch(1);
 
 /// Who has a partition. The program keeps this where all nodes agree on it, such as in a
-/// [`raft::Store`](highwater_raft::Store), and gives each new version to every replica's manager.
+/// `raft::Store`, and gives each new version to every replica's manager.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Assignment {

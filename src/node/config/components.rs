@@ -22,7 +22,9 @@ const FILE_OVERHEAD_BYTES: u64 = 64 << 10;
 const SPARE_FILES_MORE: u64 = 2;
 
 /// What the two files of each shard's journal may take together before the files get smaller, in bytes.
+#[cfg(any(test, feature = "node"))]
 const EMPTY_JOURNALS_MAX: u64 = 1 << 30;
+#[cfg(any(test, feature = "node"))]
 const FITTED_FILE_MIN: u64 = 4 << 20;
 
 /// Limit on one shard's key map for compaction, in bytes. It holds 67 million keys. The node's memory plan usually
@@ -39,6 +41,7 @@ impl Storage {
 
     /// Returns these settings with smaller journals, if theirs are the default and would take much of the disk.
     /// [`Self::batch_bytes_max`] must still be taken from the original, because all nodes agree on it.
+    #[cfg(any(test, feature = "node"))]
     pub(crate) fn fitted(&self, shards: usize, disk_bytes: Option<u64>) -> Self {
         let (default, mut fitted) = (Config::default().storage, self.clone());
         let disk_bytes = disk_bytes.unwrap_or(u64::MAX);
