@@ -19,10 +19,11 @@ import statistics
 import subprocess
 import tempfile
 import time
-import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+
+from nodes import DIRECT, Server, membership
 
 TARGET = Path(__file__).resolve().parent.parent / "target"
 NODES = (1, 2, 3)
@@ -49,7 +50,7 @@ def wait_for(what: str, is_there: Callable[[], object]) -> None:
 class Cluster:
     def __init__(self, options: argparse.Namespace, folder: Path) -> None:
         self.options, self.folder = options, folder
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.nodes: dict[int, Server] = {}
         self.topics = 0
 
     def address(self, node: int, kind: int) -> str:
@@ -72,26 +73,21 @@ class Cluster:
             yield
 
     def start(self, node: int) -> None:
-        seeds = ",".join(self.address(seed, 1) for seed in NODES)
-        keys = ["cores.pin=false", "cores.spin_us=0", "cluster.mode=cluster", f"cluster.node_id={node}"]
-        keys += [f"cluster.cluster_addr={self.address(node, 1)}", f"cluster.seeds=[{seeds}]"]
-        keys += ["security.cluster_secret=a secret of the benchmarks", *self.options.set]
-        command = [self.options.node, "serve", "--data-dir", self.folder / str(node) / "data"]
-        command += ["--listen", self.address(node, 0), "--admin", self.address(node, 2)]
-        with (self.options.logs or self.folder).joinpath(f"{node}.log").open("a") as log:
-            self.processes[node] = subprocess.Popen([*command, *(f"--set={key}" for key in keys)], stdout=log, stderr=log)
+        flags = ["--data-dir", f"{self.folder}/{node}/data", "--listen", self.address(node, 0), "--admin", self.address(node, 2)]
+        settings = ["cores.pin=false", "cores.spin_us=0", *membership(node, [self.address(peer, 1) for peer in NODES])]
+        with (self.options.logs or self.folder).joinpath(f"{node}.log").open("ab") as log:
+            self.nodes[node] = Server(self.options.node, flags, [*settings, *self.options.set], log)
 
     def kill(self, node: int) -> None:
-        if process := self.processes.pop(node, None):
-            process.kill()
-            process.wait()
+        if server := self.nodes.pop(node, None):
+            server.kill()
 
     def get(self, node: int, path: str) -> bytes:
-        with urllib.request.urlopen(f"http://{self.address(node, 2)}{path}", timeout=5) as answer:
+        with DIRECT.open(f"http://{self.address(node, 2)}{path}", timeout=5) as answer:
             return bytes(answer.read())
 
     def wait_until_ready(self) -> None:
-        for node in set(NODES) - set(self.processes):
+        for node in set(NODES) - set(self.nodes):
             self.start(node)
         wait_for("three ready nodes", lambda: [self.get(node, "/readyz") for node in NODES])
         time.sleep(REST_SECONDS)
@@ -140,8 +136,8 @@ class Cluster:
             return self.kill(node)
         with contextlib.ExitStack() as stack:
             if fault == "pauses":
-                self.processes[node].send_signal(signal.SIGSTOP)
-                stack.callback(self.processes[node].send_signal, signal.SIGCONT)
+                self.nodes[node].process.send_signal(signal.SIGSTOP)
+                stack.callback(self.nodes[node].process.send_signal, signal.SIGCONT)
             else:
                 run("fsfreeze", "--freeze", self.folder / str(node))
                 stack.callback(run, "fsfreeze", "--unfreeze", self.folder / str(node))
@@ -159,7 +155,7 @@ class Cluster:
         with self.round():
             command = [self.options.bench, "failover", "-b", self.address(victim, 0), "-t", self.new_name(), "--json"]
             command += [f"--topic-config={setting}" for setting in self.settings(commit)]
-            command += ["-p", self.options.partitions, "--node", victim, "--kill", self.processes[victim].pid]
+            command += ["-p", self.options.partitions, "--node", victim, "--kill", self.nodes[victim].process.pid]
             result = json.loads(run(*command))
             self.kill(victim)
         return (result[0]["max_us"] / 1e3,)

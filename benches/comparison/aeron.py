@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from nodes import Server, membership
+
 from .brokers import free_address
 from .setting import ENVIRONMENT, RunError
 
@@ -27,7 +29,7 @@ class Cluster:
     node: Path
     ledger: Path
     servers: str
-    processes: list[subprocess.Popen[bytes]]
+    nodes: list[Server]
 
     def command(self, *words: str) -> str:
         """Repeats a command of `highwater` until it succeeds."""
@@ -57,7 +59,7 @@ class Cluster:
         """Returns the longest wait of a call around the kill of the leader."""
         replicas = json.loads(self.command("service", "describe", "ledger", "--json"))[0]["replicas"]
         leader = next(replica["node"] for replica in replicas if replica["leads"])
-        return self.load("--seconds=2", meanwhile=self.processes[leader - 1].kill)["max_us"] / 1000
+        return self.load("--seconds=2", meanwhile=self.nodes[leader - 1].process.kill)["max_us"] / 1000
 
 
 @contextlib.contextmanager
@@ -65,15 +67,13 @@ def cluster(node: Path, ledger: Path, folder: Path, durability: str) -> Iterator
     clients, peers = ([free_address() for _ in range(3)] for _ in range(2))
     with tempfile.TemporaryDirectory(dir=folder) as home, contextlib.ExitStack() as stack:
         started = Cluster(node, ledger, ",".join(clients), [])
-        for number, (client, peer) in enumerate(zip(clients, peers, strict=True), 1):
-            keys = ["cluster.mode=cluster", f"cluster.node_id={number}", f"cluster.cluster_addr={peer}"]
-            keys += [f"cluster.seeds=[{','.join(peers)}]", "security.cluster_secret=a secret of the benchmark"]
-            # Aeron does not encrypt either.
-            keys += ["security.peer_encryption=off", "cores.spin_us=0", "cores.shard_count=1", "cores.pin=false", "log.level=error"]
-            words = [str(ledger), "serve", f"--data-dir={home}/{number}", f"--listen={client}", "--admin=none"]
-            environment = ENVIRONMENT | {"LEDGER_DURABILITY": durability}
-            started.processes.append(stack.enter_context(subprocess.Popen([*words, *(f"--set={key}" for key in keys)], env=environment)))
-            stack.callback(started.processes[-1].kill)
+        environment = ENVIRONMENT | {"LEDGER_DURABILITY": durability}
+        # Aeron does not encrypt either.
+        keys = ["security.peer_encryption=off", "cores.spin_us=0", "cores.shard_count=1", "cores.pin=false", "log.level=error"]
+        for number, client in enumerate(clients, 1):
+            flags = [f"--data-dir={home}/{number}", f"--listen={client}", "--admin=none"]
+            started.nodes.append(Server(ledger, flags, [*membership(number, peers), *keys], environment=environment))
+            stack.callback(started.nodes[-1].kill)
         started.command("service", "describe", "ledger")
         yield started
 

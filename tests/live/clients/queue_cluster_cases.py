@@ -17,20 +17,19 @@ from typing import Any
 from common import Checks
 from confluent_kafka import Producer, ShareConsumer
 from confluent_kafka.admin import AdminClient, NewTopic
+from nodes import PATIENCE_S, Nodes, wait_for
 from queue_cases import DAY_S, TIMED, same, take
-from rolling import DIRECT, PATIENCE_S, Node, free_ports, wait_for
 
 
 class Cluster:
     def __init__(self, binaries: list[str], home: pathlib.Path) -> None:
-        peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        settings = ["memory_bytes=256MiB", "cores.shard_count=1"]
-        self.binary = binaries[0]
-        self.nodes = [Node(binary, home, number, peers, settings) for number, binary in enumerate(binaries, 1)]
-        self.servers: dict[str, Any] = {"bootstrap.servers": f"127.0.0.1:{self.nodes[0].client}", "log_level": 0}
+        self.binary, self.nodes = binaries[0], Nodes(home, 3)
+        for number, binary in enumerate(binaries, 1):
+            self.nodes.launch(number, binary, ["memory_bytes=256MiB", "cores.shard_count=1"])
+        self.servers: dict[str, Any] = {"bootstrap.servers": f"127.0.0.1:{self.nodes[1].client}", "log_level": 0}
 
     def run(self, words: str) -> Any:
-        first = self.nodes[0]
+        first = self.nodes[1]
         address = ["--admin", f"127.0.0.1:{first.admin}"] if words.startswith("partition") else ["-b", f"127.0.0.1:{first.client}"]
         done = subprocess.run([self.binary, *words.split(), "--json", *address], text=True, capture_output=True, check=False)
         assert not done.returncode, (words, done.stderr)
@@ -66,7 +65,7 @@ class Cluster:
         return name
 
     def get(self, path: str) -> str:
-        return str(DIRECT.open(f"http://127.0.0.1:{self.nodes[0].admin}{path}", timeout=PATIENCE_S).read().decode())
+        return self.nodes[1].get(path)
 
 
 def all_delayed_jobs_come_while_another_node_leads_the_ledger(cluster: Cluster) -> None:
@@ -87,9 +86,9 @@ def all_delayed_jobs_come_while_another_node_leads_the_ledger(cluster: Cluster) 
 def a_ledgers_leader_follows_its_topics(cluster: Cluster) -> None:
     cluster.queue("jobs", "g", [[1, 2, 3]])
     ledger = cluster.ledger()
-    cluster.nodes[0].stop()
-    cluster.nodes[0].start()
-    wait_for("the node", cluster.nodes[0].is_ready)
+    cluster.nodes[1].stop()
+    cluster.nodes[1].start()
+    wait_for("the node", cluster.nodes[1].is_ready)
     wait_for("the ISRs", lambda: all(len(cluster.first_partitions()[name].isrs) == 3 for name in ("jobs", ledger)))
     cluster.run("partition elect jobs")
     wait_for("the topic's leader", lambda: cluster.first_partitions()["jobs"].leader == 1)
@@ -101,7 +100,7 @@ def a_sick_topic_stops_no_other_and_says_why_it_stalls(cluster: Cluster) -> None
     cluster.queue("sick", "s", [[1, 2]] * partitions)
     cluster.queue("healthy", "h", [[1, 3]])
     cluster.send("sick", [(b"x" * 1000, tomorrow)] * (1000 * partitions) + [(b"now", 0)] * partitions, partitions)
-    cluster.nodes[1].process.kill()
+    cluster.nodes[2].process.kill()
     wait_for("the ISR", lambda: cluster.first_partitions()["sick"].isrs == [1])
     with cluster.worker("s", "sick") as sick, cluster.worker("h", "healthy") as healthy:
         wait_for("the backlog", lambda: sick.poll(0.1) or "ledger fails" in str(cluster.run("group describe s")))
@@ -112,7 +111,7 @@ def a_sick_topic_stops_no_other_and_says_why_it_stalls(cluster: Cluster) -> None
         for said in (str(cluster.run("group describe s")), cluster.get("/api/queues?name=s")):
             assert "it delivers nothing" in said and "its ledger fails" in said, said
         assert 'stalled_partitions{group="h"' not in cluster.get("/metrics")
-        cluster.nodes[1].start()
+        cluster.nodes[2].start()
         same(take(sick, partitions), [b"now"] * partitions)
         assert stalled not in cluster.get("/metrics")
 
@@ -135,14 +134,9 @@ def main() -> None:
     for case in (case for case in cases if any(part in case.__name__ for part in options.cases or [""])):
         with checks.check(case.__name__.replace("_", " ")), tempfile.TemporaryDirectory(prefix="highwater-queues-") as home:
             cluster = Cluster([options.binary, options.release or options.binary, options.binary], pathlib.Path(home))
-            try:
-                for node in cluster.nodes:
-                    wait_for("the nodes", node.is_ready)
+            with cluster.nodes:
+                cluster.nodes.wait_until_ready()
                 case(cluster)
-            finally:
-                for node in cluster.nodes:
-                    node.process.kill()
-                    node.process.wait()
     checks.finish()
 
 

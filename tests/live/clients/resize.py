@@ -21,7 +21,8 @@ from typing import Any
 
 from confluent_kafka import Consumer, Producer
 from fleet import PATIENT
-from rolling import DIRECT, PARTITIONS, TOPIC, Load, Node, free_ports, told
+from nodes import Nodes
+from rolling import PARTITIONS, TOPIC, Load, told
 
 SETTINGS = PATIENT | {
     "cluster.balance": "auto",
@@ -41,11 +42,9 @@ class Cluster:
     """Up to five nodes, of which the first `seeds` found the cluster, and their clients."""
 
     def __init__(self, binary: str, home: pathlib.Path, seeds: int) -> None:
-        self.binary, self.home = binary, home
-        self.peers = [f"127.0.0.1:{port}" for port in free_ports(5)]
-        settings = SETTINGS | {"cluster.seeds": f"[{','.join(self.peers[:seeds])}]"}
+        self.binary, self.home, self.nodes = binary, home, Nodes(home, 5)
+        settings = SETTINGS | {"cluster.seeds": f"[{','.join(self.nodes.peers[:seeds])}]"}
         self.settings = [f"{key}={value}" for key, value in settings.items()]
-        self.nodes: dict[int, Node] = {}
         self.read: set[int] = set()
 
     def start(self, *numbers: int) -> None:
@@ -53,7 +52,7 @@ class Cluster:
             if n in self.nodes:
                 self.nodes[n].start()
             else:
-                self.nodes[n] = Node(self.binary, self.home, n, self.peers, self.settings)
+                self.nodes.launch(n, self.binary, self.settings)
         until("the nodes to be ready", lambda: all(self.nodes[n].is_ready() for n in numbers))
         self.servers = f"127.0.0.1:{self.nodes[1].client}"
 
@@ -63,7 +62,7 @@ class Cluster:
         return subprocess.check_output(words, env=os.environ | places, text=True, timeout=PATIENCE_S)
 
     def get(self, path: str) -> Any:
-        return json.load(DIRECT.open(f"http://127.0.0.1:{self.nodes[1].admin}{path}", timeout=PATIENCE_S))
+        return json.loads(self.nodes[1].get(path, PATIENCE_S))
 
     def remove(self, *numbers: int, flags: str = "") -> None:
         for n in numbers:
@@ -201,9 +200,7 @@ def main() -> None:
         for log in sorted(home.glob("*.log")):
             print(log.name, *log.read_text(errors="replace").splitlines()[-15:], sep="\n  ", file=sys.stderr)
         traceback.print_exc()
-    for node in cluster.nodes.values():
-        node.process.kill()
-        node.process.wait()
+    cluster.nodes.kill()
     shutil.rmtree(home)
     sys.stdout.flush()
     os._exit(status)

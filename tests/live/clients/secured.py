@@ -9,7 +9,7 @@ import subprocess
 import threading
 import time
 
-from rolling import Node, free_ports, wait_for
+from nodes import Nodes, free_addresses, wait_for
 
 PROTOCOLS = ("SSL", "SASL_PLAINTEXT", "SASL_SSL")
 ADMIN_PASSWORD = "first:password"
@@ -82,9 +82,10 @@ class Cluster:
         make_certificates(home)
         (home / "first-user").write_text(f"admin:{ADMIN_PASSWORD}\n")
         self.binary, self.home, self.issuer = binary, home, Issuer(home)
-        self.addresses = [{name: f"127.0.0.1:{port}" for name, port in zip(PROTOCOLS, free_ports(3))} for _ in range(3)]
-        peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        self.nodes = [Node(binary, home, number, peers, self.settings(number)) for number in (1, 2, 3)]
+        self.addresses = [dict(zip(PROTOCOLS, free_addresses(3))) for _ in range(3)]
+        self.nodes = Nodes(home, 3)
+        for number in (1, 2, 3):
+            self.nodes.launch(number, binary, self.settings(number))
 
     def settings(self, number):
         listeners = {name: {"addr": at, "protocol": name} for name, at in self.addresses[number - 1].items()}
@@ -119,8 +120,3 @@ class Cluster:
         for at in self.addresses:
             line = [self.binary, "topic", "describe", *names, "-b", at["SSL"], "--tls-ca", "ca.crt", "--tls-cert", "admin.pem"]
             wait_for("the topics at every node", lambda: subprocess.run(line, cwd=self.home, capture_output=True).returncode == 0)
-
-    def kill(self):
-        for node in self.nodes:
-            node.process.kill()
-            node.process.wait()

@@ -26,7 +26,6 @@ import kafka
 import kafka.net.sasl.oauth
 
 from common import Checks
-from rolling import DIRECT, wait_for
 from secured import ADMIN_PASSWORD, Cluster
 
 HERE, TOOLS = pathlib.Path(__file__).resolve().parent, pathlib.Path(sys.prefix).parent
@@ -178,7 +177,7 @@ def started(client):
 
 def count(cluster, series):
     """Adds up the samples of all nodes whose names and labels match a pattern."""
-    pages = "".join(DIRECT.open(f"http://127.0.0.1:{node.admin}/metrics").read().decode() for node in cluster.nodes)
+    pages = "".join(node.get("/metrics") for node in cluster.nodes.values())
     return sum(map(int, re.findall(rf"^highwater_{series}.* (\d+)$", pages, re.M)))
 
 
@@ -234,7 +233,7 @@ def check_large_records(cluster, checks):
 
 
 def check_all(cluster, checks, chosen):
-    wait_for("the nodes to be ready", lambda: all(node.is_ready() for node in cluster.nodes))
+    cluster.nodes.wait_until_ready()
     cluster.run("user create --new-password-file /dev/stdin", USER, given=PASSWORD)
     for user, prefix in ((USER, "ann"), ("ANONYMOUS", "ANONYMOUS"), ("holder", "holder"), ("bearer", "bearer")):
         cluster.run(f"acl create --principal {user} --operation read,write --topic {prefix}. --group {prefix}. --prefixed")
@@ -276,7 +275,7 @@ def main():
         try:
             check_all(cluster, checks, sys.argv[2:])
         finally:
-            cluster.kill()
+            cluster.nodes.kill()
             if checks.failed or not checks.passed:
                 subprocess.run("tail -n 20 node-*.log", shell=True)
     print(f"{checks.passed} passed, {checks.failed} failed")

@@ -8,7 +8,7 @@ import typing
 
 from confluent_kafka.admin import AdminClient, ScramCredentialInfo, ScramMechanism, UserScramCredentialUpsertion
 from harness import LOGS, call
-from rolling import PATIENCE_S, Node, free_ports, wait_for
+from nodes import PATIENCE_S, Nodes, free_addresses, wait_for
 
 USER, PASSWORD = "suites", "a-password-of-the-suites"
 PROTOCOLS = ("PLAINTEXT", "SASL_PLAINTEXT", "SSL", "SASL_SSL")
@@ -36,24 +36,19 @@ def running(name, binary, count, settings=()):
         home = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="highwater-suites-")))
         settings = (*SETTINGS, *certificate(home), f"cluster.topic_defaults.replication_factor={count}", *settings)
         addresses = {protocol: free_addresses(count) for protocol in PROTOCOLS}
-        peers = free_addresses(count) if count > 1 else ()
-        nodes = []
+        nodes = Nodes(home, count)
         # kafka-python expects a broker 0.
         for number in range(count):
             listeners = ", ".join(f"{protocol}: {{addr: '{addresses[protocol][number]}'}}" for protocol in PROTOCOLS)
             own = (f"cluster.node_id={number}", f"cluster.rack=RACK{number}", f"kafka.listeners={{{listeners}}}")
-            nodes.append(Node(binary, home, number, peers, (*own, *settings)))
-            stack.callback(end, nodes[-1], LOGS / f"{name.replace('/', '.')}.node-{number}.log")
-        wait_for("the nodes to be ready", lambda: all(alive(node).is_ready() for node in nodes))
+            node = nodes.launch(number, binary, (*own, *settings))
+            stack.callback(end, node, LOGS / f"{name.replace('/', '.')}.node-{number}.log")
+        wait_for("the nodes to be ready", lambda: all(alive(node).is_ready() for node in nodes.values()))
         cluster = Cluster({protocol: ",".join(each) for protocol, each in addresses.items()}, home)
         add_user(cluster)
         yield cluster
-        for node in nodes:
+        for node in nodes.values():
             alive(node).stop()
-
-
-def free_addresses(count):
-    return [f"127.0.0.1:{port}" for port in free_ports(count)]
 
 
 def certificate(home):
@@ -78,7 +73,6 @@ def alive(node):
 
 
 def end(node, kept_log):
-    node.process.kill()
-    node.process.wait()
+    node.kill()
     node.log.close()
     shutil.copy(node.log.name, kept_log)
