@@ -1,6 +1,6 @@
 //! Names every public item, method, field and variant of each release. The test is that this compiles.
 //!
-//! `names.py` writes the included files. What a release's `broken.txt` lists is left out of them.
+//! `names.py` writes the included files. Each leaves out what an earlier one has, and what its release's `broken.txt` lists.
 
 #![allow(warnings, clippy::all, clippy::disallowed_methods, clippy::disallowed_types, reason = "generated")]
 
@@ -17,4 +17,14 @@ mod release_4281d30 {
 mod release_d425cae {
     use super::any;
     include!("d425cae/names.rs");
+}
+
+mod release_af744654 {
+    use super::any;
+    include!("af744654/names.rs");
+}
+
+mod release_dd2c0d76 {
+    use super::any;
+    include!("dd2c0d76/names.rs");
 }
