@@ -6,8 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::collect::Collect as _;
+use crate::stored_map::{read_small_map, write_small_map};
 use highwater_shards::ids::{NodeId, RegistrationEpoch};
-use imbl::OrdMap;
+use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
 
 /// The partition count of a topic whose request names none.
@@ -61,7 +63,8 @@ impl Declaration {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Declarations {
     /// Each node's last declaration, with the registration in which it was made.
-    pub(crate) nodes: OrdMap<NodeId, (RegistrationEpoch, Arc<Declaration>)>,
+    #[serde(serialize_with = "write_small_map", deserialize_with = "read_small_map")]
+    pub(crate) nodes: LiteMap<NodeId, (RegistrationEpoch, Arc<Declaration>)>,
     /// The defaults that are in force in place of each node's file. `None` until all members have declared theirs.
     pub(crate) agreed: Option<Arc<BTreeMap<String, String>>>,
     /// The settings that a member has changed since they were agreed, and since the last removal of a member.
@@ -86,7 +89,7 @@ impl Declarations {
     /// Returns the names of the settings that any file or the agreement has.
     pub fn names(&self) -> BTreeSet<&str> {
         let files = self.nodes.values().map(|(_, declaration)| &declaration.settings);
-        files.chain(self.agreed.as_deref()).flat_map(BTreeMap::keys).map(String::as_str).collect()
+        files.chain(self.agreed.as_deref()).flat_map(BTreeMap::keys).map(String::as_str).collect_tree()
     }
 }
 

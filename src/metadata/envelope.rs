@@ -89,9 +89,23 @@ pub enum EnvelopeError {
 
 /// Puts `body` in an envelope.
 pub fn seal<T: Serialize>(schema: Schema, body: &T) -> Vec<u8> {
-    let bytes = vec![0; HEADER_LEN];
-    let mut bytes =
-        postcard::to_extend(body, bytes).expect("stored types have lengths and plain values only");
+    let mut bytes = begin();
+    put(&mut bytes, body);
+    finish(schema, bytes)
+}
+
+/// Returns room for a header. The parts of the body are appended with [`put`].
+pub(crate) fn begin() -> Vec<u8> {
+    vec![0; HEADER_LEN]
+}
+
+pub(crate) fn put<T: Serialize>(bytes: &mut Vec<u8>, part: &T) {
+    *bytes = postcard::to_extend(part, std::mem::take(bytes))
+        .expect("stored types have lengths and plain values only");
+}
+
+/// Fills in the header for which [`begin`] left room.
+pub(crate) fn finish(schema: Schema, mut bytes: Vec<u8>) -> Vec<u8> {
     let len = u32::try_from(bytes.len() - HEADER_LEN).expect("bodies are bounded far below 4 GiB");
     bytes[0..2].copy_from_slice(&MAGIC.to_le_bytes());
     bytes[2..4].copy_from_slice(&schema.kind.to_le_bytes());
@@ -128,7 +142,7 @@ pub fn open_or_upgrade<T: DeserializeOwned, Old: DeserializeOwned>(
 }
 
 /// Checks that the envelope is intact and that its kind is `schema.kind`. Returns `(schema version, body)`.
-fn check(schema: Schema, bytes: &[u8]) -> Result<(u16, &[u8]), EnvelopeError> {
+pub(crate) fn check(schema: Schema, bytes: &[u8]) -> Result<(u16, &[u8]), EnvelopeError> {
     let what = schema.name;
     let Some((header, body)) = bytes.split_at_checked(HEADER_LEN) else {
         return Err(EnvelopeError::TooShort { what, len: bytes.len() });
@@ -147,12 +161,29 @@ fn check(schema: Schema, bytes: &[u8]) -> Result<(u16, &[u8]), EnvelopeError> {
     Ok((u16_at(4), body))
 }
 
-fn read<T: DeserializeOwned>(what: &'static str, body: &[u8]) -> Result<T, EnvelopeError> {
+fn read<T: DeserializeOwned>(what: &'static str, mut body: &[u8]) -> Result<T, EnvelopeError> {
+    let value = take(what, &mut body)?;
+    check_end(what, body)?;
+    Ok(value)
+}
+
+/// Decodes the next part of a body.
+pub(crate) fn take<T: DeserializeOwned>(what: &'static str, body: &mut &[u8]) -> Result<T, EnvelopeError> {
     match postcard::take_from_bytes(body) {
-        Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(EnvelopeError::Body { what, error: format!("{} bytes too many", rest.len()) }),
+        Ok((part, rest)) => {
+            *body = rest;
+            Ok(part)
+        }
         Err(error) => Err(EnvelopeError::Body { what, error: error.to_string() }),
     }
+}
+
+/// Checks that nothing follows the last part of a body.
+pub(crate) fn check_end(what: &'static str, rest: &[u8]) -> Result<(), EnvelopeError> {
+    if rest.is_empty() {
+        return Ok(());
+    }
+    Err(EnvelopeError::Body { what, error: format!("{} bytes too many", rest.len()) })
 }
 
 fn checksum(bytes: &[u8]) -> u32 {

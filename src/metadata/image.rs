@@ -13,6 +13,7 @@ use highwater_shards::ids::{
 };
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet, Vector};
+use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
 
 use super::listeners::Advertised;
@@ -195,10 +196,10 @@ pub struct Image {
     leaderless: usize,
     /// For each node, how many replicas it holds and how many partitions have it as their preferred leader. Nodes
     /// without replicas are left out.
-    loads: OrdMap<NodeId, NodeLoad>,
+    loads: LiteMap<NodeId, NodeLoad>,
     /// Partly uploaded replica assignments, by proposing node. If a topic's assignment is too large for one metadata
     /// log entry, the node first uploads ("stages") it in parts. A node can stage one topic at a time.
-    staged: OrdMap<NodeId, Arc<Staged>>,
+    staged: LiteMap<NodeId, Arc<Staged>>,
     /// The members and assignments of consumer groups, by group name.
     groups: OrdMap<Arc<str>, Arc<StoredGroup>>,
     member_bytes: usize,
@@ -376,7 +377,7 @@ impl Topic {
         self.partitions.iter().map(|p| p.replicas.len()).sum()
     }
 
-    fn loads(&self) -> BTreeMap<NodeId, NodeLoad> {
+    fn loads(&self) -> LiteMap<NodeId, NodeLoad> {
         loads_of(self.partitions.iter())
     }
 
@@ -445,6 +446,8 @@ impl Image {
     ///
     /// `before` holds earlier copies of `self` and `other`, which must agree with each other. Topics that have not
     /// changed since then are skipped.
+    // Only the simulator compares images, so a node should not compile this.
+    #[inline]
     pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
         let rest = |image: &Self| Self {
             topics: OrdMap::new(),
@@ -604,7 +607,7 @@ impl Image {
     /// visit the topic's other partitions.
     pub fn put_partitions(&mut self, topic: TopicId, states: Vec<(usize, PartitionState)>) {
         let topic = Arc::make_mut(self.topics.get_mut(&topic).expect("the topic is there"));
-        let (mut more, mut less) = (BTreeMap::new(), BTreeMap::new());
+        let (mut more, mut less) = (LiteMap::new(), LiteMap::new());
         for (at, state) in states {
             let old = topic.partitions.get_mut(at).expect("the partition is there");
             self.replicas = self.replicas + state.replicas.len() - old.replicas.len();
@@ -626,7 +629,11 @@ impl Image {
         self.loads.iter().map(|(&node, &load)| (node, load))
     }
 
-    fn add_loads(&mut self, more: &BTreeMap<NodeId, NodeLoad>) {
+    pub(crate) fn load_of(&self, node: NodeId) -> NodeLoad {
+        self.loads.get(&node).copied().unwrap_or_default()
+    }
+
+    fn add_loads(&mut self, more: &LiteMap<NodeId, NodeLoad>) {
         for (&node, more) in more {
             let load = self.loads.entry(node).or_default();
             load.replicas += more.replicas;
@@ -634,7 +641,7 @@ impl Image {
         }
     }
 
-    fn subtract_loads(&mut self, less: &BTreeMap<NodeId, NodeLoad>) {
+    fn subtract_loads(&mut self, less: &LiteMap<NodeId, NodeLoad>) {
         for (node, less) in less {
             let load = self.loads.get_mut(node).expect("what is taken away was counted");
             load.replicas -= less.replicas;
@@ -666,13 +673,13 @@ impl Image {
     }
 }
 
-fn loads_of<'a>(partitions: impl Iterator<Item = &'a PartitionState>) -> BTreeMap<NodeId, NodeLoad> {
-    let mut loads: BTreeMap<NodeId, NodeLoad> = BTreeMap::new();
+fn loads_of<'a>(partitions: impl Iterator<Item = &'a PartitionState>) -> LiteMap<NodeId, NodeLoad> {
+    let mut loads: LiteMap<NodeId, NodeLoad> = LiteMap::new();
     partitions.for_each(|partition| count_loads(&mut loads, partition));
     loads
 }
 
-fn count_loads(loads: &mut BTreeMap<NodeId, NodeLoad>, partition: &PartitionState) {
+fn count_loads(loads: &mut LiteMap<NodeId, NodeLoad>, partition: &PartitionState) {
     for (slot, &node) in partition.replicas.iter().enumerate() {
         let load = loads.entry(node).or_default();
         load.replicas += 1;

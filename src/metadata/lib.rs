@@ -53,6 +53,7 @@ pub mod services;
 pub mod slots;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod snapshot;
+mod stored_map;
 #[doc(hidden)]
 pub mod tiers;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -3,6 +3,7 @@
 
 use super::image::Topic;
 use super::topic_config::{SERVICE, SKIPPED};
+use crate::collect::Collect as _;
 
 pub(crate) const SNAPSHOTS_SUFFIX: &str = ".snapshots";
 /// No record batch begins like this, since its offset would be negative.
@@ -50,7 +51,12 @@ pub fn service_of(topic: &Topic) -> Option<&str> {
 /// Returns the offsets that the replicas of a partition skip.
 pub fn skipped(topic: &Topic, partition: u32) -> Vec<u64> {
     let pairs = topic.config.get(SKIPPED).and_then(|list| super::topic_config::pairs(list));
-    pairs.into_iter().flatten().filter(|(index, _)| *index == partition).map(|(_, offset)| offset).collect()
+    pairs
+        .into_iter()
+        .flatten()
+        .filter(|(index, _)| *index == partition)
+        .map(|(_, offset)| offset)
+        .collect_distinct()
 }
 
 /// What a request to a service does. It travels as the records of a Produce request, and begins with [`Self::prefix`].

@@ -12,11 +12,10 @@ use highwater_shards::ids::{
     LeaderEpoch, NodeId, PartitionEpoch, PartitionId, ProducerId, Revision, TopicId,
 };
 use highwater_shards::repair::Veto;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::balance::Balance;
-use super::declarations::Declarations;
-use super::envelope::{self, EnvelopeError, Schema};
+use super::envelope::{self, EnvelopeError, Schema, put};
 use super::group_config::GroupConfig;
 use super::groups::StoredGroup;
 use super::image::{
@@ -28,28 +27,22 @@ use super::listeners::Advertised;
 use super::queues::ShareGroup;
 use super::quotas::{Entity, Rates};
 use super::security::Security;
-use super::tiers::Tiers;
 
 const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 12 };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::DECLARATIONS`]. It lacks [`Level13`].
-const WITHOUT_LEVEL_13: Schema = Schema { schema: 11, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::BALANCE`]. It lacks [`Balance`].
-const WITHOUT_BALANCE: Schema = Schema { schema: 10, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::VETO`]. It lacks [`StoredVetoes`].
-const WITHOUT_VETOES: Schema = Schema { schema: 9, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::TIERS`]. It lacks [`Tiers`].
-const WITHOUT_TIERS: Schema = Schema { schema: 8, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::QUEUES`]. It lacks [`StoredShareGroups`].
-const WITHOUT_QUEUES: Schema = Schema { schema: 7, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::QUORUM`]. It lacks [`StoredAssuredCopies`].
-const WITHOUT_QUORUM: Schema = Schema { schema: 6, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below 5. It lacks the [`Level5`] fields.
-const WITHOUT_LEVEL_5: Schema = Schema { schema: 5, ..SNAPSHOT };
-/// The snapshot schema for feature levels below [`FeatureLevel::STORE`]. This schema omits the key-value store that
-/// Highwater offers to applications.
-const WITHOUT_STORE: Schema = Schema { schema: 4, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::GROUPS`]. It lacks consumer groups.
-const WITHOUT_GROUPS: Schema = Schema { schema: 3, ..SNAPSHOT };
+/// The oldest schema. It has only a [`StoredImage`], and each later schema appends one section.
+const SCHEMA_MIN: u16 = 3;
+/// The feature level from which each of the later schemas is written.
+const SECTION_LEVELS: [FeatureLevel; (SNAPSHOT.schema - SCHEMA_MIN) as usize] = [
+    FeatureLevel::GROUPS,
+    FeatureLevel::STORE,
+    FeatureLevel::LISTENERS,
+    FeatureLevel::QUORUM,
+    FeatureLevel::QUEUES,
+    FeatureLevel::TIERS,
+    FeatureLevel::VETO,
+    FeatureLevel::BALANCE,
+    FeatureLevel::DECLARATIONS,
+];
 
 #[derive(Serialize, Deserialize)]
 struct StoredImage {
@@ -65,43 +58,28 @@ struct StoredImage {
     staged: Vec<StoredStage>,
 }
 
-/// Version 4 of the snapshot format, which adds consumer groups to version 3 ([`StoredImage`]). The groups are sorted by
-/// name.
-#[derive(Serialize, Deserialize)]
-struct WithGroups {
-    snapshot: StoredImage,
-    groups: Vec<(String, StoredGroup)>,
+/// How a map is read. Both have the same encoding, and a vector reserves only a bounded room in advance.
+type Entries<K, V> = Vec<(K, V)>;
+type ByGroup<T> = Entries<Arc<str>, Arc<T>>;
+/// The section of feature level 5: the nodes' listeners, the drained nodes, users and ACLs, and quotas.
+type Level5 = (Entries<NodeId, Vec<Advertised>>, Vec<NodeId>, Security, Entries<Entity, Rates>);
+
+type SectionWriter<'a> = &'a dyn Fn(&mut Vec<u8>);
+
+/// The sections that follow a [`StoredImage`] and that are yet to be read.
+struct Sections<'a> {
+    count: u16,
+    bytes: &'a [u8],
 }
 
-/// Version 5 of the snapshot format. It extends version 4 ([`WithGroups`]) with the key-value store of the program that
-/// embeds Highwater. The entries are sorted by key.
-#[derive(Serialize, Deserialize)]
-struct WithStore {
-    rest: WithGroups,
-    store: Vec<(Bytes, Bytes)>,
+impl Sections<'_> {
+    /// Decodes the next section. It is empty if the snapshot's schema lacks it.
+    fn take<T: DeserializeOwned + Default>(&mut self) -> Result<T, EnvelopeError> {
+        let Some(count) = self.count.checked_sub(1) else { return Ok(T::default()) };
+        self.count = count;
+        envelope::take(SNAPSHOT.name, &mut self.bytes)
+    }
 }
-
-/// The fields that feature level 5 adds to a snapshot. They are encoded after a [`WithStore`].
-#[derive(Default, Serialize, Deserialize)]
-struct Level5 {
-    listeners: BTreeMap<NodeId, Vec<Advertised>>,
-    drained: Vec<NodeId>,
-    security: Security,
-    quotas: Vec<(Entity, Rates)>,
-}
-
-/// The partitions with fewer assured copies than are wanted. They are encoded after the [`Level5`] fields.
-type StoredAssuredCopies = Vec<(PartitionId, usize)>;
-
-/// The share groups, and the settings of groups. They are encoded after [`StoredAssuredCopies`].
-type StoredShareGroups = (Vec<(Arc<str>, Arc<ShareGroup>)>, Vec<(Arc<str>, Arc<GroupConfig>)>);
-
-/// The last veto of each partition that had one. They are encoded after [`Tiers`].
-type StoredVetoes = Vec<(PartitionId, (LeaderEpoch, Veto))>;
-
-/// The nodes' declarations, the preferred elections that wait for their leaders, and the deleted topics of share groups.
-/// They are encoded after [`Balance`].
-type Level13 = (Declarations, Vec<PartitionId>, Vec<(Arc<str>, Arc<Vec<Arc<str>>>)>);
 
 #[derive(Serialize, Deserialize)]
 struct StoredNode {
@@ -207,115 +185,67 @@ pub fn encode(image: &Image) -> Vec<u8> {
         topics: topics.collect(),
         staged: staged.collect(),
     };
-    if image.feature_level < FeatureLevel::GROUPS {
-        return envelope::seal(WITHOUT_GROUPS, &snapshot);
+    let listeners = Vec::from_iter(image.nodes.values().map(|node| (node.id, &node.listeners)));
+    let drained = Vec::from_iter(image.nodes.values().filter(|node| node.drained).map(|node| node.id));
+    let sections: [SectionWriter<'_>; SECTION_LEVELS.len()] = [
+        &|out| put(out, &Vec::from_iter(image.groups())),
+        &|out| put(out, &image.store.list(&[])),
+        &|out| put(out, &(&listeners, &drained, &image.security, &image.quotas)),
+        &|out| put(out, &image.assured),
+        &|out| put(out, &(&image.share_groups, &image.group_configs)),
+        &|out| put(out, &image.tiers),
+        &|out| put(out, &image.vetoes),
+        &|out| put(out, &image.balance),
+        &|out| put(out, &(&image.declarations, &image.preferred_elections, &image.deleted_queue_topics)),
+    ];
+    let (mut bytes, mut schema) = (envelope::begin(), SCHEMA_MIN);
+    put(&mut bytes, &snapshot);
+    for (_, section) in
+        SECTION_LEVELS.iter().zip(sections).take_while(|(level, _)| image.feature_level >= **level)
+    {
+        section(&mut bytes);
+        schema += 1;
     }
-    let groups = image.groups().map(|(name, group)| (name.to_string(), StoredGroup::clone(group)));
-    let rest = WithGroups { snapshot, groups: groups.collect() };
-    if image.feature_level < FeatureLevel::STORE {
-        return envelope::seal(WITHOUT_STORE, &rest);
-    }
-    let rest = WithStore { rest, store: image.store.list(&[]) };
-    if image.feature_level < FeatureLevel::LISTENERS {
-        return envelope::seal(WITHOUT_LEVEL_5, &rest);
-    }
-    let level_5 = Level5 {
-        listeners: image.nodes.values().map(|node| (node.id, node.listeners.clone())).collect(),
-        drained: image.nodes.values().filter(|node| node.drained).map(|node| node.id).collect(),
-        security: image.security.clone(),
-        quotas: image.quotas.clone().into_iter().collect(),
-    };
-    if image.feature_level < FeatureLevel::QUORUM {
-        return envelope::seal(WITHOUT_QUORUM, &(rest, level_5));
-    }
-    let assured = StoredAssuredCopies::from_iter(image.assured.clone());
-    if image.feature_level < FeatureLevel::QUEUES {
-        return envelope::seal(WITHOUT_QUEUES, &(rest, level_5, assured));
-    }
-    let queues: StoredShareGroups =
-        (Vec::from_iter(image.share_groups.clone()), Vec::from_iter(image.group_configs.clone()));
-    if image.feature_level < FeatureLevel::TIERS {
-        return envelope::seal(WITHOUT_TIERS, &(rest, level_5, assured, queues));
-    }
-    let rest = (rest, level_5, assured, queues);
-    if image.feature_level < FeatureLevel::VETO {
-        return envelope::seal(WITHOUT_VETOES, &(rest, &image.tiers));
-    }
-    let rest = (rest, &image.tiers, StoredVetoes::from_iter(image.vetoes.clone()));
-    if image.feature_level < FeatureLevel::BALANCE {
-        return envelope::seal(WITHOUT_BALANCE, &rest);
-    }
-    if image.feature_level < FeatureLevel::DECLARATIONS {
-        return envelope::seal(WITHOUT_LEVEL_13, &(rest, &image.balance));
-    }
-    let level_13: Level13 = (
-        image.declarations.clone(),
-        image.preferred_elections.iter().copied().collect(),
-        image.deleted_queue_topics.clone().into_iter().collect(),
-    );
-    envelope::seal(SNAPSHOT, &((rest, &image.balance), level_13))
-}
-
-/// Decodes a snapshot of schema 8 or older. Fields that an older version lacks are left empty.
-fn open_without_tiers(
-    bytes: &[u8],
-) -> Result<(WithStore, Level5, StoredAssuredCopies, StoredShareGroups), EnvelopeError> {
-    let older = match envelope::open(WITHOUT_TIERS, bytes) {
-        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_QUEUES.schema => {
-            let (rest, level_5, assured) = envelope::open(WITHOUT_QUEUES, bytes)?;
-            return Ok((rest, level_5, assured, StoredShareGroups::default()));
-        }
-        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_QUORUM.schema => {
-            let (rest, level_5) = envelope::open(WITHOUT_QUORUM, bytes)?;
-            return Ok((rest, level_5, StoredAssuredCopies::new(), StoredShareGroups::default()));
-        }
-        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_LEVEL_5.schema => {
-            envelope::open(WITHOUT_LEVEL_5, bytes)?
-        }
-        Err(EnvelopeError::Newer { found, .. }) if found < WITHOUT_LEVEL_5.schema => {
-            let without_groups = |snapshot| WithGroups { snapshot, groups: Vec::new() };
-            let rest =
-                envelope::open_or_upgrade(WITHOUT_STORE, WITHOUT_GROUPS.schema, without_groups, bytes)?;
-            WithStore { rest, store: Vec::new() }
-        }
-        opened => return opened,
-    };
-    Ok((older, Level5::default(), StoredAssuredCopies::new(), StoredShareGroups::default()))
+    envelope::finish(Schema { schema, ..SNAPSHOT }, bytes)
 }
 
 /// Decodes the cluster metadata from the output of [`encode`]. A snapshot does not include this node's assignment of
 /// partitions to shards, so that assignment is empty.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
-    let (((rest, tiers, vetoes), balance), level_13) = match envelope::open(SNAPSHOT, bytes) {
-        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_LEVEL_13.schema => {
-            (envelope::open(WITHOUT_LEVEL_13, bytes)?, Level13::default())
-        }
-        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_BALANCE.schema => {
-            ((envelope::open(WITHOUT_BALANCE, bytes)?, Balance::default()), Level13::default())
-        }
-        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_VETOES.schema => {
-            let (rest, tiers) = envelope::open(WITHOUT_VETOES, bytes)?;
-            (((rest, tiers, StoredVetoes::new()), Balance::default()), Level13::default())
-        }
-        Err(EnvelopeError::Newer { found, .. }) if found < SNAPSHOT.schema => {
-            let rest = (open_without_tiers(bytes)?, Tiers::default(), StoredVetoes::new());
-            ((rest, Balance::default()), Level13::default())
-        }
-        opened => opened?,
-    };
-    let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5, assured, queues) = rest;
+    let (what, (found, mut bytes)) = (SNAPSHOT.name, envelope::check(SNAPSHOT, bytes)?);
+    if !(SCHEMA_MIN..=SNAPSHOT.schema).contains(&found) {
+        let known = if found < SCHEMA_MIN { SCHEMA_MIN + 1 } else { SNAPSHOT.schema };
+        return Err(EnvelopeError::Newer { what, found, known });
+    }
+    let snapshot: StoredImage = envelope::take(what, &mut bytes)?;
+    let mut sections = Sections { count: found - SCHEMA_MIN, bytes };
     let mut image = Image::default();
-    image.tiers = tiers;
-    image.balance = balance;
-    (image.declarations, image.preferred_elections) = (level_13.0, level_13.1.into_iter().collect());
-    image.deleted_queue_topics = level_13.2.into_iter().collect();
-    image.vetoes = vetoes.into_iter().collect();
+
+    let groups: Entries<String, StoredGroup> = sections.take()?;
+    let store: Entries<Bytes, Bytes> = sections.take()?;
+    let (listeners, drained, security, quotas): Level5 = sections.take()?;
+    let assured: Entries<PartitionId, usize> = sections.take()?;
+    let (share_groups, group_configs): (ByGroup<ShareGroup>, ByGroup<GroupConfig>) = sections.take()?;
+    image.tiers = sections.take()?;
+    let vetoes: Entries<PartitionId, (LeaderEpoch, Veto)> = sections.take()?;
+    image.balance = sections.take()?;
+    let (declarations, preferred_elections, deleted_queue_topics): (
+        _,
+        Vec<PartitionId>,
+        ByGroup<Vec<Arc<str>>>,
+    ) = sections.take()?;
+    envelope::check_end(what, sections.bytes)?;
+
     image.store = KeyValues::restore(store);
+    image.security = security;
+    image.quotas = quotas.into_iter().collect();
     image.assured = assured.into_iter().collect();
-    (image.share_groups, image.group_configs) =
-        (queues.0.into_iter().collect(), queues.1.into_iter().collect());
-    image.security = level_5.security;
-    image.quotas = level_5.quotas.into_iter().collect();
+    image.share_groups = share_groups.into_iter().collect();
+    image.group_configs = group_configs.into_iter().collect();
+    image.vetoes = vetoes.into_iter().collect();
+    image.declarations = declarations;
+    image.preferred_elections = preferred_elections.into_iter().collect();
+    image.deleted_queue_topics = deleted_queue_topics.into_iter().collect();
     image.revision = snapshot.revision;
     image.cluster_id = snapshot.cluster_id.into();
     image.controller = snapshot.controller;
@@ -333,13 +263,17 @@ pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
             rack: node.rack,
             client: node.client,
             shard_clients: node.shard_clients,
-            listeners: level_5.listeners.remove(&node.id).unwrap_or_default(),
+            listeners: listeners
+                .iter()
+                .rfind(|(id, _)| *id == node.id)
+                .map(|(_, all)| all.clone())
+                .unwrap_or_default(),
             cluster: node.cluster,
             shard_peers: node.shard_peers,
             feature_level: node.feature_level,
             fenced: node.fenced,
             stopping: node.stopping,
-            drained: level_5.drained.contains(&node.id),
+            drained: drained.contains(&node.id),
             config: Arc::new(node.config),
         };
         image.nodes.insert(info.id, Arc::new(info));

@@ -11,6 +11,8 @@ use highwater_shards::ids::{
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::stored_map::read_map;
+
 // The name that released versions have for this type.
 #[doc(hidden)]
 pub use self::TieredTopic as Shelf;
@@ -105,16 +107,6 @@ impl History {
         }
         self.spans.push(span);
     }
-}
-
-/// `OrdMap` itself would reserve memory for as many entries as the input claims to have.
-fn read_map<'a, D, K, V>(input: D) -> Result<OrdMap<K, V>, D::Error>
-where
-    D: serde::Deserializer<'a>,
-    K: Deserialize<'a> + Ord + Clone,
-    V: Deserialize<'a> + Clone,
-{
-    Ok(std::collections::BTreeMap::<K, V>::deserialize(input)?.into_iter().collect())
 }
 
 /// The histories of one topic.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use highwater_shards::ids::{NodeId, RegistrationEpoch};
+use litemap::LiteMap;
 
 use crate::agreement::value_in;
 use crate::declarations::{Declaration, keeping_most};
@@ -48,12 +49,10 @@ impl Image {
     }
 
     fn choose_batch_limit(&mut self) {
-        let replicas: BTreeMap<NodeId, u64> =
-            self.loads().map(|(node, load)| (node, u64::from(load.replicas))).collect();
-        let mut weights: BTreeMap<u32, u64> = BTreeMap::new();
+        let mut weights: LiteMap<u32, u64> = LiteMap::new();
         for (node, (_, declaration)) in &self.declarations.nodes {
             *weights.entry(declaration.batch_bytes_limit).or_default() +=
-                1 + replicas.get(node).copied().unwrap_or(0);
+                1 + u64::from(self.load_of(*node).replicas);
         }
         let present = self.declarations.batch_bytes_limit;
         let most = weights.into_iter().max_by_key(|&(limit, weight)| (weight, limit == present));
@@ -63,7 +62,7 @@ impl Image {
     /// Takes the bucket that most members have. While a topic is tiered, the one that has its records stays if a member
     /// still has it.
     fn choose_bucket(&mut self) {
-        let mut members: BTreeMap<&String, usize> = BTreeMap::new();
+        let mut members: LiteMap<&String, usize> = LiteMap::new();
         for bucket in self.declarations.nodes.values().filter_map(|(_, declared)| declared.bucket.as_ref()) {
             *members.entry(bucket).or_default() += 1;
         }

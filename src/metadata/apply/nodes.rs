@@ -298,7 +298,7 @@ impl Image {
         delta: &mut Delta,
     ) -> Result<(), Refusal> {
         self.known_node(node)?;
-        let replicas = self.loads().find(|(holder, _)| *holder == node).map_or(0, |(_, load)| load.replicas);
+        let replicas = self.load_of(node).replicas;
         if replicas > 0 && !force {
             let words = format!(
                 "node {node} holds {replicas} replicas: reassign them first (`highwater cluster drain {node} --replicas`), \

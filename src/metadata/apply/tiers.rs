@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use highwater_shards::ids::{LeaderEpoch, PartitionId, PartitionIndex, Revision, TopicId};
+use litemap::LiteMap;
 
 use crate::delta::Delta;
 use crate::image::{FeatureLevel, Image};
@@ -81,7 +82,7 @@ impl Image {
     /// Ends an upload. Each part counts if its node still leads in the same epoch, and if it fits its history.
     fn commit(&mut self, object: u64, parts: &[Part]) {
         let Some(Intent { node, topic, folder, .. }) = self.tiers.intents.remove(&object) else { return };
-        let mut taken: BTreeMap<(PartitionIndex, bool), Span> = BTreeMap::new();
+        let mut taken: LiteMap<(PartitionIndex, bool), Span> = LiteMap::new();
         for Part { index, epoch, span } in parts.iter().filter(|_| self.is_tiered_in(topic, folder)) {
             let id = PartitionId { topic, index: *index };
             let leads = self

@@ -2,7 +2,9 @@
 //!
 //! This module runs on the control core and is pure. The first node of a replica set is its preferred leader.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+
+use litemap::LiteMap;
 
 /// Chooses a leader for each new replica set: the member that leads the fewest partitions so far. `leads[n]` is the
 /// number of partitions that node `n` leads.
@@ -46,12 +48,12 @@ pub(super) fn even_out(sets: &mut [Vec<usize>], leads: &mut [u32]) {
 /// The possible leadership handovers: `by_leader[a][b]` lists the partitions that node `a` leads and node `b` could
 /// lead. The lists are cleaned up lazily, so they may still hold partitions that `a` no longer leads.
 struct LeaderCandidates {
-    by_leader: Vec<BTreeMap<usize, Vec<u32>>>,
+    by_leader: Vec<LiteMap<usize, Vec<u32>>>,
 }
 
 impl LeaderCandidates {
     fn new(sets: &[Vec<usize>], nodes: usize) -> Self {
-        let mut offers = Self { by_leader: vec![BTreeMap::new(); nodes] };
+        let mut offers = Self { by_leader: vec![LiteMap::new(); nodes] };
         for (partition, set) in (0..).zip(sets) {
             offers.add(partition, set);
         }

@@ -2,11 +2,11 @@
 //!
 //! This module runs on the control core and is pure. It identifies a node by its index in the sorted list of node ids.
 
-use std::collections::BTreeMap;
-
 use highwater_shards::ids::NodeId;
+use litemap::LiteMap;
 
 use super::{Load, NODES_MAX, NodeView, PlacementError};
+use crate::collect::Collect as _;
 
 pub(super) struct NodeTable {
     ids: Vec<NodeId>,
@@ -27,12 +27,12 @@ impl NodeTable {
         if nodes.len() > NODES_MAX {
             return Err(PlacementError::TooManyNodes);
         }
-        let mut sorted: Vec<&NodeView> = nodes.iter().collect();
-        sorted.sort_unstable_by_key(|node| node.id);
+        let order = nodes.iter().map(|node| node.id).zip(0usize..).collect_sorted();
+        let sorted: Vec<&NodeView> = order.into_iter().map(|(_, at)| &nodes[at]).collect();
         if let Some(pair) = sorted.windows(2).find(|pair| pair[0].id == pair[1].id) {
             return Err(PlacementError::NodeTwice(pair[0].id));
         }
-        let mut by_name = BTreeMap::new();
+        let mut by_name = LiteMap::new_vec();
         let mut rack_count = 0;
         let racks = sorted.iter().map(|node| {
             let next = rack_count;
@@ -156,7 +156,7 @@ impl NodeTable {
             in_rack[*rack] += 1;
         }
         if self.rack_aware {
-            nodes.sort_unstable();
+            nodes = nodes.into_iter().collect_sorted();
         }
         nodes.into_iter().map(|(_, _, node)| node).collect()
     }

@@ -3,9 +3,10 @@
 //! This module runs on the control core and is pure. To keep the number of moves low, a plan adjusts the current
 //! assignment instead of computing a new one from scratch.
 
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BinaryHeap;
 
 use highwater_shards::ids::{Map, NodeId, TopicId};
+use litemap::LiteMap;
 
 use super::node_table::NodeTable;
 use super::ring::mix;
@@ -108,7 +109,7 @@ impl<'a> MovePlanner<'a> {
     ) -> Result<Self, PlacementError> {
         let table = placement.table(nodes, load)?;
         let mut outside: Vec<NodeId> = Vec::new();
-        let mut numbers: BTreeMap<TopicId, usize> = BTreeMap::new();
+        let mut numbers: Map<TopicId, usize> = Map::default();
         let (mut topics, mut topic_replicas) = (Vec::with_capacity(partitions.len()), Vec::new());
         let mut topic_load = Map::default();
         let mut sets = Vec::with_capacity(partitions.len());
@@ -331,7 +332,7 @@ impl<'a> MovePlanner<'a> {
     }
 
     fn into_plan(self, change: &Change, shortfall: u64) -> MovePlan {
-        let mut nodes: BTreeMap<NodeId, NodeChange> = BTreeMap::new();
+        let mut nodes: LiteMap<NodeId, NodeChange> = LiteMap::new();
         let mut entry = |id: NodeId, count: &dyn Fn(&mut NodeChange)| {
             let empty = NodeChange {
                 node: id,
@@ -371,7 +372,7 @@ impl<'a> MovePlanner<'a> {
             change: change.clone(),
             replicas,
             shortfall,
-            nodes: nodes.into_values().collect(),
+            nodes: nodes.into_iter().map(|(_, change)| change).collect(),
             partitions: moving,
         }
     }

@@ -61,7 +61,7 @@ struct StoredSecurity {
 impl From<Security> for StoredSecurity {
     fn from(security: Security) -> Self {
         let acls = security.acls.matching(&AclFilter::default()).cloned().collect();
-        Self { users: security.users.into_iter().collect(), acls }
+        Self { users: security.users.iter().map(|(name, user)| (name.clone(), user.clone())).collect(), acls }
     }
 }
 

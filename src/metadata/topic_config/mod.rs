@@ -24,6 +24,7 @@ use super::declarations::{PARTITIONS, REPLICATION_FACTOR, keeping_most};
 use super::image::{FeatureLevel, Image, Topic};
 use super::queues::is_ledger;
 use super::slots::is_internal;
+use crate::collect::Collect as _;
 
 /// Upper limit for any topic's `max.message.bytes`.
 pub const BATCH_BYTES_LIMIT: u32 = 512 * 1024 * 1024;
@@ -348,8 +349,15 @@ pub fn change(
     changes: &[ConfigChange],
     inherited: impl Fn(&'static str) -> String,
 ) -> Result<BTreeMap<String, String>, InvalidSetting> {
-    let mut seen: Vec<&str> = changes.iter().map(|c| c.key.as_str()).collect();
-    seen.sort_unstable();
+    change_with(current, changes, &inherited)
+}
+
+fn change_with(
+    current: &BTreeMap<String, String>,
+    changes: &[ConfigChange],
+    inherited: &dyn Fn(&'static str) -> String,
+) -> Result<BTreeMap<String, String>, InvalidSetting> {
+    let seen = changes.iter().map(|c| c.key.as_str()).collect_sorted();
     if let Some(pair) = seen.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(InvalidSetting::Twice { name: shorten(pair[0]) });
     }
@@ -369,10 +377,10 @@ pub fn change(
                 let old = out.get(setting.name).cloned().unwrap_or_else(|| inherited(setting.name));
                 let mut list: Vec<&str> = items_of(&old).collect();
                 if matches!(op, ConfigOp::Append(_)) {
-                    let mut had: BTreeSet<&str> = items_of(&old).collect();
+                    let mut had: BTreeSet<&str> = items_of(&old).collect_tree();
                     list.extend(items_of(items).filter(|item| had.insert(item)));
                 } else {
-                    let gone: BTreeSet<&str> = items_of(items).collect();
+                    let gone: BTreeSet<&str> = items_of(items).collect_tree();
                     list.retain(|item| !gone.contains(item));
                 }
                 list.join(",")
@@ -642,11 +650,11 @@ fn entry(
 /// Parses a list of throttled replicas into `(partition, broker id)` pairs. Returns `None` for `*` and for malformed
 /// text.
 pub fn replica_list(list: &str) -> Option<BTreeSet<(u32, u32)>> {
-    pairs(list)
+    Some(pairs(list)?.into_iter().collect_tree())
 }
 
 /// Parses a list of `partition:number` pairs.
-pub(crate) fn pairs<T: std::str::FromStr + Ord>(list: &str) -> Option<BTreeSet<(u32, T)>> {
+pub(crate) fn pairs<T: std::str::FromStr>(list: &str) -> Option<Vec<(u32, T)>> {
     let pair = |(partition, number): (&str, &str)| partition.parse().ok().zip(number.parse().ok());
     items_of(list).map(|item| item.split_once(':').and_then(pair)).collect()
 }
