@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_shards::time::Instant;
 
+use super::members::MemberTable;
 use super::{AskId, Cx, MemberIdEntropy};
 use highwater_metadata::groups::request::{
     Caller, ClassicGroupDescription, DepartingMember, DescribedMember, GroupError, GroupReply, Join,
@@ -39,11 +40,11 @@ pub struct LiveClassicGroup {
     protocol_type: String,
     protocol: String,
     leader: String,
-    members: BTreeMap<String, LiveClassicMember>,
+    members: MemberTable<LiveClassicMember>,
     /// The current member id of each static member, by instance id.
     static_members: BTreeMap<String, String>,
     /// Pending member ids (issued to new members, but not yet used to join), each with its expiry.
-    pending_members: BTreeMap<String, Instant>,
+    pending_members: MemberTable<Instant>,
     /// The deadline for all members to send SyncGroup; `None` once they all have.
     sync_deadline: Option<Instant>,
     /// The time at which the group became empty, in ms since the Unix epoch.
@@ -486,7 +487,7 @@ impl LiveClassicGroup {
 
     /// Begins the next generation with the members that have joined, and with all static members.
     fn complete_join(&mut self, cx: &mut Cx<'_>) {
-        self.members.retain(|_, member| member.joining.is_some() || member.instance.is_some());
+        self.members.retain(&mut |_, member| member.joining.is_some() || member.instance.is_some());
         let has_joined = |id: &String| self.members.get(id).is_some_and(|m| m.joining.is_some());
         if !has_joined(&self.leader) {
             match self.members.iter().find(|(_, member)| member.joining.is_some()) {
@@ -599,9 +600,11 @@ impl LiveClassicGroup {
                 }
                 if is_leader && !std::mem::replace(is_storing, true) {
                     let mut stored = self.to_stored();
-                    let mut assignments: BTreeMap<String, Bytes> = sync.assignments.into_iter().collect();
-                    for member in &mut stored.members {
-                        member.assignment = assignments.remove(&member.id).unwrap_or_default();
+                    stored.members.iter_mut().for_each(|member| member.assignment = Bytes::new());
+                    for (id, assignment) in sync.assignments {
+                        if let Ok(at) = stored.members.binary_search_by(|member| member.id.cmp(&id)) {
+                            stored.members[at].assignment = assignment;
+                        }
                     }
                     self.pending_writes.push_back((stored, AfterStore::Assign));
                 }
@@ -733,7 +736,7 @@ impl LiveClassicGroup {
     pub fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Vec<String> {
         let now = cx.now;
         let pending_members = self.pending_members.len();
-        self.pending_members.retain(|_, expires| *expires > now);
+        self.pending_members.retain(&mut |_, expires| *expires > now);
         if self.pending_members.len() < pending_members {
             self.try_complete_join(cx);
         }
@@ -802,7 +805,7 @@ impl LiveClassicGroup {
 
     /// Fails all pending requests, because another node now coordinates the group.
     pub fn give_up(&mut self, cx: &mut Cx<'_>, error: GroupError) {
-        for (id, member) in &mut self.members {
+        for (id, member) in self.members.iter_mut() {
             if let Some((ask, _)) = member.joining.take() {
                 refuse_join(cx, ask, error, id.clone());
             }

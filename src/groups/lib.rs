@@ -17,6 +17,7 @@ mod consumer;
 pub mod coordinator;
 mod group;
 mod group_entry;
+mod members;
 mod offsets;
 mod record;
 mod slot;

@@ -9,7 +9,6 @@
 //! - An append with an unknown outcome may or may not have reached the log.
 //! - A transactional append may have had duplicate transaction markers dropped.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionI
 use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::{CoordinatorStamp, EndTransactionRequest, Producer, Write};
+use litemap::LiteMap;
 
 use super::offsets::OffsetChange;
 use super::record::{APPEND_BYTES_MAX, CoordinatorLogItem, CoordinatorRecord, batches, replay};
@@ -322,11 +322,15 @@ impl<W> SlotLog<W> {
 pub fn led_by(
     node: NodeId,
     topic: Option<&Arc<Topic>>,
-) -> BTreeMap<PartitionIndex, (PartitionId, LeaderEpoch)> {
-    let Some(topic) = topic else { return BTreeMap::new() };
-    let led =
-        (0..).map(PartitionIndex).zip(&topic.partitions).filter(|(_, state)| state.leader == Some(node));
-    led.map(|(index, state)| (index, (topic.partition_id(index), state.leader_epoch))).collect()
+) -> LiteMap<PartitionIndex, (PartitionId, LeaderEpoch)> {
+    let mut led = LiteMap::new();
+    let Some(topic) = topic else { return led };
+    for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
+        if state.leader == Some(node) {
+            led.insert(index, (topic.partition_id(index), state.leader_epoch));
+        }
+    }
+    led
 }
 
 /// Multiplier that packs a partition index into the id of a coordinator's read or append:

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use highwater_shards::ids::{PartitionIndex, ProducerId};
+use highwater_shards::ids::{Map, PartitionIndex, ProducerId};
 use highwater_shards::transaction::Outcome;
 
 use super::offsets::{OffsetChange, StoredOffset};
@@ -17,7 +17,7 @@ type GroupTxnOffsets = BTreeMap<(String, i32), Vec<(ProducerId, Option<StoredOff
 pub struct UncommittedOffsets {
     by_group: BTreeMap<String, GroupTxnOffsets>,
     /// Maps `(offsets partition, producer)` to the groups with offsets in that producer's open transaction.
-    groups: BTreeMap<(PartitionIndex, ProducerId), BTreeSet<String>>,
+    groups: Map<(PartitionIndex, ProducerId), BTreeSet<String>>,
 }
 
 impl UncommittedOffsets {

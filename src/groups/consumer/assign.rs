@@ -9,6 +9,8 @@ use std::rc::Rc;
 
 use highwater_shards::ids::TopicId;
 
+use super::topics::TopicSet;
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::groups::consumer::{Assignor, Partitions};
 
 /// One member's input to the assignors.
@@ -16,7 +18,7 @@ use highwater_metadata::groups::consumer::{Assignor, Partitions};
 pub struct AssignorMember<'a> {
     pub id: &'a str,
     pub instance: Option<&'a str>,
-    pub topics: Rc<BTreeSet<TopicId>>,
+    pub topics: Rc<TopicSet>,
     /// The member's previous target assignment.
     pub target: Partitions,
 }
@@ -35,13 +37,14 @@ pub fn assign(
 
 /// Balances partition counts across the members, preserving existing assignments where possible.
 fn uniform(mut members: Vec<AssignorMember<'_>>, topics: &BTreeMap<TopicId, u32>) -> Vec<Partitions> {
-    let mut taken: BTreeSet<(TopicId, u32)> = BTreeSet::new();
+    let mut taken = Partitions::new();
     let mut shares: Vec<Partitions> = Vec::with_capacity(members.len());
     for member in &mut members {
         let mut share = std::mem::take(&mut member.target);
         share.retain(|topic, partitions| {
-            let count = topics.get(topic).filter(|_| member.topics.contains(topic)).copied().unwrap_or(0);
-            partitions.retain(|&partition| partition < count && taken.insert((*topic, partition)));
+            let count = topics.get(topic).filter(|_| member.topics.contains(*topic)).copied().unwrap_or(0);
+            let taken = taken.entry(*topic).or_default();
+            partitions.retain(|&partition| partition < count && taken.insert(partition));
             !partitions.is_empty()
         });
         shares.push(share);
@@ -49,11 +52,12 @@ fn uniform(mut members: Vec<AssignorMember<'_>>, topics: &BTreeMap<TopicId, u32>
     // A change of one member concerns few topics, so a topic's subscribers are listed only when they are needed.
     let members = &members;
     let list =
-        |topic| (0..members.len()).filter(|&at| members[at].topics.contains(&topic)).collect::<Vec<_>>();
+        |topic| (0..members.len()).filter(|&at| members[at].topics.contains(topic)).collect::<Vec<_>>();
     let subscribers: Vec<_> = topics.keys().map(|&topic| LazyCell::new(move || list(topic))).collect();
     let mut sizes: Vec<usize> = shares.iter().map(|share| share.values().map(BTreeSet::len).sum()).collect();
     for ((&topic, &count), subscribers) in topics.iter().zip(&subscribers) {
-        for partition in (0..count).filter(|&partition| !taken.contains(&(topic, partition))) {
+        let taken = taken.entry(topic).or_default();
+        for partition in (0..count).filter(|partition| !taken.contains(partition)) {
             let Some(&to) = subscribers.iter().min_by_key(|&&at| sizes[at]) else { break };
             shares[to].entry(topic).or_default().insert(partition);
             sizes[to] += 1;
@@ -100,18 +104,19 @@ fn widest_gap(
 /// Splits each topic into contiguous partition ranges, in member order. Static members come first, sorted by instance
 /// id, so that they keep their partitions across a restart.
 fn range(members: &[AssignorMember<'_>], topics: &BTreeMap<TopicId, u32>) -> Vec<Partitions> {
-    let mut order: Vec<usize> = (0..members.len()).collect();
-    order.sort_by_key(|&at| (Reverse(members[at].instance.is_some()), members[at].instance, members[at].id));
+    let rank =
+        |at: usize| (Reverse(members[at].instance.is_some()), members[at].instance, members[at].id, at);
+    let order = (0..members.len()).map(rank).collect_sorted();
     let mut shares = vec![Partitions::new(); members.len()];
     for (&topic, &count) in topics {
         let subscribers: Vec<usize> =
-            order.iter().copied().filter(|&at| members[at].topics.contains(&topic)).collect();
+            order.iter().map(|&(.., at)| at).filter(|&at| members[at].topics.contains(topic)).collect();
         let Ok(members) = u32::try_from(subscribers.len()) else { continue };
         let mut next = 0;
         for (place, at) in (0..).zip(subscribers) {
             let len = count / members + u32::from(place < count % members);
             if len > 0 {
-                shares[at].insert(topic, (next..next + len).collect());
+                shares[at].insert(topic, (next..next + len).collect_tree());
             }
             next += len;
         }

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::subscription::Subscription;
 use crate::{AskId, Cx, classic};
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::groups::CONSUMER;
 use highwater_metadata::groups::consumer::{ClassicProtocols, ConsumerMember};
 use highwater_metadata::groups::request::{
@@ -67,7 +68,7 @@ impl LiveConsumerGroup {
             session_timeout_ms: u32::try_from(join.session_timeout_ms).unwrap_or(0),
             protocols: join.protocols.clone(),
         });
-        let topics = subscription.topics.into_iter().collect();
+        let topics = subscription.topics.into_iter().collect_tree();
         self.update(cx, &id, new, Some(topics), Some(&partitions_of(cx.image, &subscription.owned)));
         let member = self.members.get_mut(&id).expect("it was just updated");
         member.expires = cx.now + session_of(&member.persistent, cx.consumer_session);

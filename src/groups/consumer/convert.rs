@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::plain;
 use crate::subscription::{Assignment, PartitionsByTopicName, Subscription, encode_assignment};
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::groups::consumer::{
     Assigned, ClassicProtocols, ConsumerGroup, ConsumerMember, Partitions,
 };
@@ -51,8 +52,10 @@ pub fn to_consumer(image: &Image, group: &ClassicGroup) -> Option<ConsumerGroup>
             return None;
         }
         let target = partitions_of(image, &assignment.partitions);
-        let assigned: Assigned =
-            target.iter().map(|(&topic, all)| (topic, all.iter().map(|&p| (p, epoch)).collect())).collect();
+        let assigned: Assigned = target
+            .iter()
+            .map(|(&topic, all)| (topic, all.iter().map(|&p| (p, epoch)).collect_tree()))
+            .collect_tree();
         // What the member had before may still be in its hands, until it joins again.
         let mut revoking = partitions_of(image, &subscription.owned);
         revoking.retain(|topic, all| {
@@ -65,7 +68,7 @@ pub fn to_consumer(image: &Image, group: &ClassicGroup) -> Option<ConsumerGroup>
             client_id: member.client_id.clone(),
             client_host: member.client_host.clone(),
             rebalance_timeout_ms: member.rebalance_timeout_ms,
-            topics: subscription.topics.into_iter().collect(),
+            topics: subscription.topics.into_iter().collect_tree(),
             epoch,
             previous_epoch: epoch,
             assigned,

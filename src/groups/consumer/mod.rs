@@ -32,7 +32,9 @@ use self::names::SubscribedNames;
 use self::reports::{UnreportedPartitions, each};
 use self::topics::{MemberSubscription, SubscribedTopics, TopicPermissions};
 pub use self::topics::{compile, is_pattern};
+use super::members::MemberTable;
 use super::{AskId, Cx};
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::groups::GROUP_BYTES_MAX;
 use highwater_metadata::groups::consumer::{
     AWAY, Assigned, Assignor, ConsumerGroup, ConsumerMember, ConsumerUpdate, Partitions,
@@ -60,7 +62,7 @@ pub struct LiveConsumerGroup {
     target_epoch: i32,
     /// When the group became empty, in ms since the Unix epoch.
     empty_since_ms: i64,
-    members: BTreeMap<String, LiveConsumerMember>,
+    members: MemberTable<LiveConsumerMember>,
     /// The current member id of each static member, by instance id.
     static_members: BTreeMap<String, String>,
     holders: OwnerCounts,
@@ -163,7 +165,13 @@ impl UnsavedChanges {
 
 /// Returns the assigned partitions without the epochs in which they were assigned.
 fn plain(assigned: &Assigned) -> Partitions {
-    assigned.iter().map(|(topic, all)| (*topic, all.keys().copied().collect())).collect()
+    assigned.iter().map(|(topic, all)| (*topic, all.keys().copied().collect_tree())).collect_tree()
+}
+
+/// Whether the member has been assigned exactly its target.
+fn has_target(member: &ConsumerMember) -> bool {
+    member.assigned.keys().eq(member.target.keys())
+        && member.assigned.values().zip(member.target.values()).all(|(all, target)| all.keys().eq(target))
 }
 
 fn overlap(some: &Partitions, others: &Partitions) -> bool {
@@ -214,7 +222,7 @@ impl LiveConsumerGroup {
     /// Creates a group converted from the classic protocol, keeping its members.
     pub fn converted(cx: &Cx<'_>, from: &ConsumerGroup) -> Self {
         let mut group = Self::restored(cx.now, cx.consumer_session, from);
-        group.unsaved.members = group.members.keys().cloned().collect();
+        group.unsaved.members = group.members.keys().cloned().collect_tree();
         (group.unsaved.is_whole, group.unsaved.has_changed) = (true, true);
         group
     }
@@ -231,7 +239,7 @@ impl LiveConsumerGroup {
     /// Returns the group's persistent state, in the form stored in the metadata log.
     pub fn to_persistent(&self) -> ConsumerGroup {
         let members =
-            self.members.iter().map(|(id, member)| (id.clone(), member.persistent.clone())).collect();
+            self.members.iter().map(|(id, member)| (id.clone(), member.persistent.clone())).collect_tree();
         let Self { epoch, target_epoch, empty_since_ms, .. } = *self;
         ConsumerGroup { epoch, target_epoch, since_ms: empty_since_ms, members }
     }
@@ -283,14 +291,12 @@ impl LiveConsumerGroup {
     pub fn subscribed(&self, image: &Image) -> BTreeSet<String> {
         let named = self.distinct_names().flat_map(|names| names.all.iter().cloned());
         let found = self.topics.all.keys().filter_map(|&id| image.topic_by_id(id));
-        named.chain(found.map(|topic| topic.name.to_string())).collect()
+        named.chain(found.map(|topic| topic.name.to_string())).collect_tree()
     }
 
     /// Whether the member has reached the target epoch and owns exactly its target assignment.
     fn is_settled(&self, persistent: &ConsumerMember) -> bool {
-        persistent.epoch == self.target_epoch
-            && persistent.revoking.is_empty()
-            && plain(&persistent.assigned) == persistent.target
+        persistent.epoch == self.target_epoch && persistent.revoking.is_empty() && has_target(persistent)
     }
 
     /// Returns the assignor that most members request.
@@ -515,28 +521,26 @@ impl LiveConsumerGroup {
                 return;
             }
             epoch = (epoch + 1).min(self.target_epoch);
-        } else if epoch == self.target_epoch && plain(&persistent.assigned) == persistent.target {
+        } else if epoch == self.target_epoch && has_target(persistent) {
             return;
         }
         self.holders.remove(persistent);
-        let (mut assigned, mut revoking) = (persistent.assigned.clone(), Partitions::new());
-        assigned.retain(|topic, all| {
-            let target = persistent.target.get(topic);
-            all.retain(|partition, _| {
-                let stays = target.is_some_and(|target| target.contains(partition));
-                if !stays {
-                    revoking.entry(*topic).or_default().insert(*partition);
+        let (mut assigned, mut revoking) = (Assigned::new(), Partitions::new());
+        for (&topic, all) in &persistent.assigned {
+            let target = persistent.target.get(&topic);
+            for (&partition, &since) in all {
+                if target.is_some_and(|target| target.contains(&partition)) {
+                    assigned.entry(topic).or_default().insert(partition, since);
+                } else {
+                    revoking.entry(topic).or_default().insert(partition);
                 }
-                stays
-            });
-            !all.is_empty()
-        });
+            }
+        }
         let deadline = cx.now + rebalance_timeout(persistent);
         let subscriber =
             MemberSubscription { id, persistent, names: &member.names, permissions: &member.permissions };
         let topics = LazyCell::new(|| self.topics.of(cx.image, subscriber));
-        if member.reports.must_delay_revocation(cx.now, deadline, &revoking, |topic| topics.contains(&topic))
-        {
+        if member.reports.must_delay_revocation(cx.now, deadline, &revoking, |topic| topics.contains(topic)) {
             (assigned, revoking) = (persistent.assigned.clone(), Partitions::new());
         } else if revoking.is_empty() || has_given_up(&revoking) {
             revoking.clear();
@@ -582,14 +586,15 @@ impl LiveConsumerGroup {
             self.holders.add(&member.persistent);
             self.unsaved.add(&beat.member);
         } else {
-            self.remove(cx, &[&beat.member]);
+            self.remove(cx, std::slice::from_ref(&beat.member));
         }
         Ok(MemberState { member: beat.member.clone(), epoch: beat.epoch, ..MemberState::default() })
     }
 
-    fn remove(&mut self, cx: &Cx<'_>, ids: &[impl AsRef<str>]) {
-        for id in ids.iter().map(AsRef::as_ref) {
-            let member = self.members.remove(id).expect("the caller found it");
+    /// Removes members. `ids` are in ascending order.
+    fn remove(&mut self, cx: &Cx<'_>, ids: &[String]) {
+        for id in ids {
+            let member = self.members.get(id).expect("the caller found it");
             self.holders.remove(&member.persistent);
             if let Some(instance) = &member.persistent.instance {
                 self.static_members.remove(instance);
@@ -597,6 +602,7 @@ impl LiveConsumerGroup {
             self.unsaved.add(id);
             self.begin_epoch();
         }
+        self.members.retain(&mut |id, _| ids.binary_search(id).is_err());
         self.deduplicate_names();
         if self.members.is_empty() {
             self.empty_since_ms = cx.wall_ms;

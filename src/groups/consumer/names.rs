@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
 use std::sync::Arc;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::groups::GROUP_BYTES_MAX;
 use highwater_metadata::groups::consumer::ConsumerGroup;
 use siphasher::sip128::{Hasher128 as _, SipHasher24};
@@ -42,7 +43,7 @@ impl SubscribedNames {
     }
 
     fn reference(&self) -> BTreeSet<String> {
-        BTreeSet::from([format!("{REFERENCE}{:032x}", self.digest)])
+        std::iter::once(format!("{REFERENCE}{:032x}", self.digest)).collect_tree()
     }
 }
 
@@ -89,7 +90,7 @@ impl LiveConsumerGroup {
         let limit = if saved > 0 { GROUP_BYTES_MAX / 2 } else { GROUP_BYTES_MAX };
         let is_crowded = self.weight() + saved > limit;
         let mut listed = BTreeSet::new();
-        for (id, member) in &mut self.members {
+        for (id, member) in self.members.iter_mut() {
             let names = &member.names;
             let stores_names_by_reference =
                 is_crowded && names.weight > 4 * REFERENCE.len() && !listed.insert(names.digest);

@@ -12,17 +12,15 @@
 //! Some members never list their partitions. The delay therefore applies only to members that have sent a list to this
 //! coordinator since joining.
 
-use std::collections::BTreeSet;
-
 use highwater_metadata::groups::consumer::{Assigned, Partitions};
 use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
 
 #[derive(Debug, Default)]
 pub struct UnreportedPartitions {
-    /// The assigned partitions that no heartbeat has yet reported as owned. `None` until the member first sends a list
-    /// of owned partitions.
-    unreported: Option<BTreeSet<(TopicId, u32)>>,
+    /// The assigned partitions that no heartbeat has yet reported as owned, in ascending order. `None` until the member
+    /// first sends a list of owned partitions.
+    unreported: Option<Vec<(TopicId, u32)>>,
     /// The deadline for the member to confirm its assigned partitions in a heartbeat. Revocation is delayed until then
     /// at most.
     wait_until: Option<Instant>,
@@ -32,7 +30,7 @@ fn lists(partitions: &Partitions, (topic, partition): &(TopicId, u32)) -> bool {
     partitions.get(topic).is_some_and(|all| all.contains(partition))
 }
 
-/// Iterates over the assigned partitions.
+/// Iterates over the assigned partitions in ascending order.
 pub fn each(assigned: &Assigned) -> impl Iterator<Item = (TopicId, u32)> + '_ {
     assigned.iter().flat_map(|(&topic, all)| all.keys().map(move |&partition| (topic, partition)))
 }
@@ -42,14 +40,15 @@ impl UnreportedPartitions {
     pub fn on_report(&mut self, assigned: &Assigned, owned: &Partitions) {
         let unreported = self.unreported.get_or_insert_with(|| each(assigned).collect());
         unreported.retain(|partition| !lists(owned, partition));
+        unreported.shrink_to_fit();
     }
 
     /// Records a change of the member's assignment from `old` to `new`.
     pub fn on_assignment(&mut self, old: &Assigned, new: &Assigned) {
         let Some(unreported) = &mut self.unreported else { return };
         let is_new = |(topic, partition): &_| !old.get(topic).is_some_and(|all| all.contains_key(partition));
-        *unreported =
-            each(new).filter(|partition| is_new(partition) || unreported.contains(partition)).collect();
+        let was_unreported = |partition: &_| unreported.binary_search(partition).is_ok();
+        *unreported = each(new).filter(|partition| is_new(partition) || was_unreported(partition)).collect();
     }
 
     /// Whether the member's heartbeats suggest that it has missed its current assignment. The coordinator must then

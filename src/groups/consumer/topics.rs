@@ -2,7 +2,7 @@
 //!
 //! This module is pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use highwater_shards::time::Instant;
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::names::SubscribedNames;
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::groups::consumer::ConsumerMember;
 use highwater_metadata::image::Image;
 use highwater_metadata::patterns::Dialect;
@@ -63,18 +64,37 @@ pub struct MemberSubscription<'a> {
     pub permissions: &'a TopicPermissions,
 }
 
+/// A set of topics, as a sorted vector.
+#[derive(PartialEq, Eq, Debug, Default)]
+pub struct TopicSet(Vec<TopicId>);
+
+impl TopicSet {
+    pub fn contains(&self, topic: TopicId) -> bool {
+        self.0.binary_search(&topic).is_ok()
+    }
+}
+
+impl FromIterator<TopicId> for TopicSet {
+    fn from_iter<I: IntoIterator<Item = TopicId>>(topics: I) -> Self {
+        Self(topics.into_iter().collect_distinct())
+    }
+}
+
+/// A key that is equal only for members with equal topics.
+type SubscriptionKind<'a> = (u128, &'a str, Option<&'a str>);
+
 #[derive(Debug, Default)]
 pub struct SubscribedTopics {
     /// The partition count of each existing topic that at least one member subscribes to.
     pub all: BTreeMap<TopicId, u32>,
     /// The metadata revision from which `all` was computed.
     revision: Revision,
-    patterns: BTreeMap<String, BTreeSet<TopicId>>,
+    patterns: BTreeMap<String, TopicSet>,
     /// The earliest time of the next refresh of regex subscriptions. A refresh matches each regex against all topics.
     regex_refresh_at: Instant,
     /// For each member id, the topics that match the member's regex and that the ACLs allow. A member has no entry if
     /// the ACLs allow every matching topic.
-    restricted: BTreeMap<String, BTreeSet<TopicId>>,
+    restricted: BTreeMap<String, TopicSet>,
 }
 
 impl SubscribedTopics {
@@ -90,28 +110,30 @@ impl SubscribedTopics {
         image: &Image,
         members: impl Iterator<Item = MemberSubscription<'a>> + Clone,
     ) -> bool {
-        let used: BTreeSet<&String> = members.clone().map(|member| &member.persistent.pattern).collect();
-        self.patterns.retain(|pattern, _| used.contains(pattern));
+        let mut matched = std::mem::take(&mut self.patterns);
         let is_due = now >= self.regex_refresh_at;
         let mut is_current = true;
-        for pattern in used.into_iter().filter(|pattern| !pattern.is_empty()) {
-            if is_due || !self.patterns.contains_key(pattern) {
-                self.patterns.insert(pattern.clone(), matches(image, pattern));
-                self.regex_refresh_at = now + REGEX_REFRESH_INTERVAL;
-            } else {
-                is_current = false;
+        for pattern in members.clone().map(|member| &member.persistent.pattern) {
+            if pattern.is_empty() || self.patterns.contains_key(pattern) {
+                continue;
             }
+            let topics = if !is_due && let Some(topics) = matched.get_mut(pattern) {
+                is_current = false;
+                std::mem::take(topics)
+            } else {
+                self.regex_refresh_at = now + REGEX_REFRESH_INTERVAL;
+                matches(image, pattern)
+            };
+            self.patterns.insert(pattern.clone(), topics);
         }
         let restrict = |MemberSubscription { id, persistent, permissions, .. }| {
             self.restrict(image, persistent, permissions).map(|topics| (id.to_owned(), topics))
         };
-        let restricted: BTreeMap<_, _> = members.clone().filter_map(restrict).collect();
+        let restricted: BTreeMap<_, _> = members.clone().filter_map(restrict).collect_tree();
         let have_rights_changed = restricted != self.restricted;
         self.restricted = restricted;
         let mut all = BTreeMap::new();
-        let mut seen = BTreeSet::new();
-        let distinct = members.filter(|member| seen.insert(self.kind(*member)));
-        for id in distinct.flat_map(|member| self.of(image, member)) {
+        for &id in self.by_kind(image, members).values().flat_map(|topics| &topics.0) {
             if let Some(topic) = image.topic_by_id(id) {
                 all.insert(id, u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX));
             }
@@ -131,7 +153,7 @@ impl SubscribedTopics {
         image: &Image,
         member: &ConsumerMember,
         permissions: &TopicPermissions,
-    ) -> Option<BTreeSet<TopicId>> {
+    ) -> Option<TopicSet> {
         let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
         let may_get = |id: &TopicId| match permissions {
             TopicPermissions::All => true,
@@ -140,7 +162,7 @@ impl SubscribedTopics {
                 image.allows(subject, Operation::Describe, Resource::Topic(&topic.name))
             }),
         };
-        (!matching.iter().all(may_get)).then(|| matching.iter().copied().filter(may_get).collect())
+        (!matching.0.iter().all(may_get)).then(|| matching.0.iter().copied().filter(may_get).collect())
     }
 
     /// Makes [`Self::is_stale`] true.
@@ -148,8 +170,7 @@ impl SubscribedTopics {
         self.revision = Revision::default();
     }
 
-    /// Returns a key that is equal only for members with equal topics.
-    fn kind<'a>(&self, member: MemberSubscription<'a>) -> (u128, &'a str, Option<&'a str>) {
+    fn kind<'a>(&self, member: MemberSubscription<'a>) -> SubscriptionKind<'a> {
         (
             member.names.digest,
             &member.persistent.pattern,
@@ -157,31 +178,40 @@ impl SubscribedTopics {
         )
     }
 
-    /// Returns [`Self::of`] for each member, and looks equal subscriptions up only once.
-    pub fn of_each<'a>(
+    /// Looks equal subscriptions up only once.
+    fn by_kind<'a>(
         &self,
         image: &Image,
         members: impl Iterator<Item = MemberSubscription<'a>>,
-    ) -> Vec<Rc<BTreeSet<TopicId>>> {
+    ) -> BTreeMap<SubscriptionKind<'a>, Rc<TopicSet>> {
         let mut known = BTreeMap::new();
-        members
-            .map(|member| {
-                Rc::clone(known.entry(self.kind(member)).or_insert_with(|| Rc::new(self.of(image, member))))
-            })
-            .collect()
+        for member in members {
+            known.entry(self.kind(member)).or_insert_with(|| Rc::new(self.of(image, member)));
+        }
+        known
+    }
+
+    /// Returns [`Self::of`] for each member.
+    pub fn of_each<'a>(
+        &self,
+        image: &Image,
+        members: impl Iterator<Item = MemberSubscription<'a>> + Clone,
+    ) -> Vec<Rc<TopicSet>> {
+        let known = self.by_kind(image, members.clone());
+        members.map(|member| Rc::clone(&known[&self.kind(member)])).collect()
     }
 
     /// Returns the existing topics that `member` subscribes to.
-    pub fn of(&self, image: &Image, member: MemberSubscription<'_>) -> BTreeSet<TopicId> {
+    pub fn of(&self, image: &Image, member: MemberSubscription<'_>) -> TopicSet {
         let named = member.names.all.iter().filter_map(|name| image.topic(name)).map(|topic| topic.id);
         let matching =
             self.restricted.get(member.id).or_else(|| self.patterns.get(&member.persistent.pattern));
-        named.chain(matching.into_iter().flatten().copied()).collect()
+        named.chain(matching.into_iter().flat_map(|topics| &topics.0).copied()).collect()
     }
 }
 
-fn matches(image: &Image, pattern: &str) -> BTreeSet<TopicId> {
-    let Some(regex) = compile(pattern) else { return BTreeSet::new() };
+fn matches(image: &Image, pattern: &str) -> TopicSet {
+    let Some(regex) = compile(pattern) else { return TopicSet::default() };
     image.topics().filter(|topic| regex.is_match(topic.name.as_bytes())).map(|topic| topic.id).collect()
 }
 

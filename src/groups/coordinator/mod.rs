@@ -17,10 +17,11 @@ mod transactional;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
+use highwater_shards::ids::{Map, NodeId, PartitionId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::stats::Latencies;
 use highwater_shards::time::{Instant, TimerTable};
+use litemap::LiteMap;
 
 use self::memory::{MemoryShare, group_bytes};
 use super::classic::{SESSION_TIMEOUT_MAX, SESSION_TIMEOUT_MIN, has_valid_session, new_id};
@@ -134,7 +135,7 @@ pub struct Coordinator {
     pub consumer_session: Duration,
     now: Instant,
     wall_ms: i64,
-    slots: BTreeMap<PartitionIndex, SlotLog<OffsetsWaiter>>,
+    slots: LiteMap<PartitionIndex, SlotLog<OffsetsWaiter>>,
     /// The partitions of the offsets topic that have a read or append to send, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
     /// The latest cluster metadata; empty while this node is not participating in the cluster.
@@ -150,7 +151,7 @@ pub struct Coordinator {
     group_memory: MemoryShare,
     member_memory: MemoryShare,
     uncommitted: UncommittedOffsets,
-    names: BTreeMap<u64, String>,
+    names: Map<u64, String>,
     last: u64,
     last_op: u64,
     timers: TimerTable<GroupTimer>,
@@ -160,7 +161,7 @@ pub struct Coordinator {
     /// being removed)`.
     storing: Vec<(String, bool)>,
     /// The per-item results so far of each pending OffsetDelete or DeleteGroups request.
-    partial: BTreeMap<AskId, Vec<Option<Result<(), GroupError>>>>,
+    partial: Map<AskId, Vec<Option<Result<(), GroupError>>>>,
     fetches: Vec<PendingOffsetFetch>,
     replies: Vec<(AskId, GroupReply)>,
     stats: GroupStats,
@@ -184,7 +185,7 @@ impl Coordinator {
             consumer_session: super::consumer::DEFAULT_SESSION_TIMEOUT,
             now: Instant::ZERO,
             wall_ms: 0,
-            slots: BTreeMap::new(),
+            slots: LiteMap::new(),
             active: BTreeSet::new(),
             image: Image::default(),
             image_at: Instant::ZERO,
@@ -194,13 +195,13 @@ impl Coordinator {
             group_memory: MemoryShare::default(),
             member_memory: MemoryShare::default(),
             uncommitted: UncommittedOffsets::default(),
-            names: BTreeMap::new(),
+            names: Map::default(),
             last: 0,
             last_op: 0,
             timers: TimerTable::default(),
             to_store: BTreeSet::new(),
             storing: Vec::new(),
-            partial: BTreeMap::new(),
+            partial: Map::default(),
             fetches: Vec::new(),
             replies: Vec::new(),
             stats: GroupStats::default(),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::groups::CONSUMER;
 use highwater_metadata::groups::request::{GroupError, GroupReply};
 use highwater_metadata::slots::slot_of;
@@ -21,12 +22,12 @@ impl Coordinator {
     /// Removes the group's offsets in topics that no longer exist. A new topic with the same name must not inherit
     /// them.
     pub(super) fn remove_orphans(&mut self, group: &str) {
-        let gone = self.partitions_of(group, |topic| self.image.topic(topic).is_none());
+        let gone = self.partitions_of(group, &|topic| self.image.topic(topic).is_none());
         self.remove_offsets(group, gone, OffsetsWaiter::Nobody);
     }
 
     /// Returns the partitions in which a group has a committed or pending offset. `is_wanted` filters them by topic.
-    fn partitions_of(&self, group: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, i32)> {
+    fn partitions_of(&self, group: &str, is_wanted: &dyn Fn(&str) -> bool) -> Vec<(String, i32)> {
         let topics = self.groups[group].offsets.topics().filter(|(topic, _)| is_wanted(topic));
         let stored = topics.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p)));
         let pending = self.pending(group).filter(|change| change.new.is_some() && is_wanted(&change.topic));
@@ -42,9 +43,8 @@ impl Coordinator {
     }
 
     /// Appends tombstones for a group's offsets in `partitions`.
-    fn remove_offsets(&mut self, group: &str, mut partitions: Vec<(String, i32)>, waiter: OffsetsWaiter) {
-        partitions.sort_unstable();
-        partitions.dedup();
+    fn remove_offsets(&mut self, group: &str, partitions: Vec<(String, i32)>, waiter: OffsetsWaiter) {
+        let partitions = partitions.into_iter().collect_distinct();
         let changes: Vec<OffsetChange> = partitions
             .into_iter()
             .map(|(topic, partition)| OffsetChange { group: group.to_owned(), topic, partition, new: None })
@@ -67,7 +67,7 @@ impl Coordinator {
         let subscribed = known.group.subscribed(&self.image);
         let is_subscribed =
             |topic: &String| !is_empty && subscribed.as_ref().is_none_or(|all| all.contains(topic));
-        let uncommitted: BTreeSet<_> = self.uncommitted.partitions(group).cloned().collect();
+        let uncommitted: BTreeSet<_> = self.uncommitted.partitions(group).cloned().collect_tree();
         let (mut results, mut gone) = (Vec::new(), Vec::new());
         for (topic, partitions) in topics {
             for partition in partitions {
@@ -118,7 +118,7 @@ impl Coordinator {
         if std::mem::replace(&mut known.is_being_removed, true) {
             return;
         }
-        let all = self.partitions_of(name, |_| true);
+        let all = self.partitions_of(name, &|_| true);
         self.remove_offsets(name, all, OffsetsWaiter::Remove);
     }
 

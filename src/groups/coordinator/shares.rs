@@ -3,10 +3,10 @@
 //! Members are not stored. They own nothing that another member must wait for, so after a change of coordinator they
 //! join again. For the same reason there is no rebalance: each heartbeat gets the member's assignment of that moment.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::groups::consumer::{ConsumerMember, Partitions};
 use highwater_metadata::groups::request::{
     ConsumerHeartbeat, DescribedConsumers, GroupError, GroupListEntry, LEAVE, MemberState,
@@ -16,6 +16,7 @@ use highwater_metadata::slots::slot_of;
 use highwater_shards::time::Instant;
 
 use super::{Coordinator, GroupTimer};
+use crate::members::MemberTable;
 
 const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 /// A member that waits for a topic to be created asks this often.
@@ -28,7 +29,7 @@ const MEMBER_PARTITIONS_MIN: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct LiveShareGroup {
     epoch: i32,
-    members: BTreeMap<String, LiveShareMember>,
+    members: MemberTable<LiveShareMember>,
 }
 
 #[derive(Debug)]
@@ -58,9 +59,9 @@ impl LiveShareGroup {
         let of_topic = topics.map(|topic| {
             let all = self.members.iter().filter(|(_, other)| other.persistent.topics.contains(&*topic.name));
             let rank = all.clone().take_while(|(other, _)| *other != id).count();
-            (topic.id, arc(rank, all.count(), topic.partitions.len()).collect())
+            (topic.id, arc(rank, all.count(), topic.partitions.len()).collect_tree())
         });
-        of_topic.collect()
+        of_topic.collect_tree()
     }
 
     fn next_epoch(&mut self) -> i32 {
@@ -87,7 +88,7 @@ impl Coordinator {
             (0, _) => {}
             (_, None) => return Err(GroupError::UnknownMember),
             (LEAVE, Some(_)) => {
-                self.remove_share_members(|group, member, _| group == name && member == id);
+                self.remove_share_members(&mut |group, member, _| group == name && member == id);
                 return Ok(MemberState { member: id, epoch: LEAVE, ..MemberState::default() });
             }
             (epoch, Some(known)) if epoch == known.persistent.epoch || epoch == known.claimed => {}
@@ -98,13 +99,13 @@ impl Coordinator {
         }
         let (interval, session) = self.image.times_of_group(name, "share", DEFAULT_SESSION_TIMEOUT);
         let group = self.shares.entry(beat.group.clone()).or_default();
-        let new = || LiveShareMember {
-            persistent: ConsumerMember::default(),
-            claimed: 0,
-            expires: self.now,
-            bytes: 0,
-        };
-        let member = group.members.entry(id.clone()).or_insert_with(new);
+        if !group.members.contains_key(&id) {
+            let persistent = ConsumerMember::default();
+            group
+                .members
+                .insert(id.clone(), LiveShareMember { persistent, claimed: 0, expires: self.now, bytes: 0 });
+        }
+        let member = group.members.get_mut(&id).expect("it was found or added");
         (member.claimed, member.expires) = (beat.epoch, self.now + session);
         let (persistent, is_whole) = (&mut member.persistent, beat.topics.is_some());
         (persistent.client_id, persistent.client_host) = (beat.client_id, beat.client_host);
@@ -142,9 +143,9 @@ impl Coordinator {
         })
     }
 
-    fn remove_share_members(&mut self, mut goes: impl FnMut(&str, &str, Instant) -> bool) {
+    fn remove_share_members(&mut self, goes: &mut dyn FnMut(&str, &str, Instant) -> bool) {
         self.shares.retain(|name, group| {
-            group.members.retain(|id, member| {
+            group.members.retain(&mut |id, member| {
                 let goes = goes(name, id, member.expires);
                 self.member_memory.bytes -= if goes { member.bytes } else { 0 };
                 !goes
@@ -156,12 +157,12 @@ impl Coordinator {
     /// Forgets the members of the groups that another node coordinates now.
     pub(super) fn drop_share_members(&mut self, index: highwater_shards::ids::PartitionIndex) {
         let slots = self.slot_count;
-        self.remove_share_members(|group, _, _| slot_of(group, slots) == index);
+        self.remove_share_members(&mut |group, _, _| slot_of(group, slots) == index);
     }
 
     pub(super) fn expire_share_members(&mut self) {
         let (now, mut expired) = (self.now, 0);
-        self.remove_share_members(|_, _, expires| {
+        self.remove_share_members(&mut |_, _, expires| {
             expired += u64::from(expires <= now);
             expires <= now
         });
@@ -181,7 +182,7 @@ impl Coordinator {
             return Err(if is_other { GroupError::InconsistentProtocol } else { GroupError::UnknownGroup });
         }
         let group = self.shares.get(name);
-        let members = group.into_iter().flat_map(|group| &group.members);
+        let members = group.into_iter().flat_map(|group| group.members.iter());
         let epoch = group.map_or(1, |group| group.epoch);
         Ok(DescribedConsumers {
             state: self.share_state(name),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::groups::request::{Caller, CommitOffsets, FetchOffsets, GroupError, GroupReply};
 use highwater_metadata::slots::slot_of;
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex};
@@ -108,7 +109,7 @@ impl Coordinator {
             None => OffsetTable::default().fetch(&self.image, fetch.topics.as_deref()),
         };
         let unstable: BTreeSet<_> =
-            self.uncommitted.partitions(&fetch.group).take_while(|_| requires_stable).cloned().collect();
+            self.uncommitted.partitions(&fetch.group).take_while(|_| requires_stable).cloned().collect_tree();
         if unstable.is_empty() {
             GroupReply::FetchOffsets(Ok(offsets))
         } else {

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::transactions::{TxnError, TxnState};
 
-use super::{TxnCoordinator, TxnNumber, TxnTimer};
+use super::{TxnCoordinator, TxnTimer};
 
 /// An id that was used within this time never expires early, in ms.
 const IDLE_MS_MIN: i64 = 60_000;
@@ -54,9 +55,7 @@ impl TxnCoordinator {
             (is_idle && self.wall_ms.saturating_sub(txn.updated_ms) >= IDLE_MS_MIN)
                 .then_some((txn.updated_ms, no))
         });
-        let mut idle: Vec<(i64, TxnNumber)> = idle.collect();
-        idle.sort_unstable();
-        for (_, no) in idle {
+        for (_, no) in idle.collect_sorted() {
             self.timers.set(TxnTimer::State(no), self.now);
             let Some(left) = bytes.checked_sub(id_bytes(&self.entries[&no].id)) else { return };
             bytes = left;

@@ -19,12 +19,14 @@ mod stored;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::image::Image;
 use highwater_metadata::transactions::{Transaction, TxnError, TxnFilter, TxnReply, TxnResult, TxnStep};
-use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, PartitionIndex, ProducerId};
+use highwater_shards::ids::{LeaderEpoch, Map, NodeId, PartitionId, PartitionIndex, ProducerId};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::{Instant, LogLimit, TimerTable};
 use highwater_shards::transaction::EndTransactionRequest;
+use litemap::LiteMap;
 
 use self::memory::id_bytes;
 use self::stored::TxnRecord;
@@ -82,9 +84,22 @@ struct TxnEntry {
 #[derive(Debug)]
 struct PendingMarkers {
     ending: EndTransactionRequest,
-    /// The partitions that still need the marker. While a marker is in flight to a partition, the value is the epoch of
-    /// the leader that it was sent to. Otherwise the value is `None`.
-    left: BTreeMap<PartitionId, Option<LeaderEpoch>>,
+    /// The partitions that still need the marker, in ascending order.
+    left: Vec<(PartitionId, MarkerState)>,
+}
+
+impl PendingMarkers {
+    fn find(&self, partition: PartitionId) -> Option<usize> {
+        self.left.binary_search_by_key(&partition, |(partition, _)| *partition).ok()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum MarkerState {
+    Unsent,
+    /// The marker is in flight to the leader of this epoch.
+    Sent(LeaderEpoch),
+    Written,
 }
 
 /// Transaction markers to send to one node. Pass the node's response to [`TxnCoordinator::on_marked`].
@@ -124,14 +139,14 @@ pub struct TxnCoordinator {
     /// The partitions of `__transaction_state` that this node leads.
     ///
     /// Each pending write is tagged with `(handle of the transactional id, version of its state)`.
-    slots: BTreeMap<PartitionIndex, SlotLog<(TxnNumber, u64), TxnRecord>>,
+    slots: LiteMap<PartitionIndex, SlotLog<(TxnNumber, u64), TxnRecord>>,
     /// The partitions of `__transaction_state` for which this coordinator may have a read or append to send, now or
     /// after a backoff.
     active: BTreeSet<PartitionIndex>,
     /// The transactional ids with unwritten changes, by partition of `__transaction_state`. The next append to that
     /// partition writes their state.
-    dirty: BTreeMap<PartitionIndex, BTreeSet<TxnNumber>>,
-    entries: BTreeMap<TxnNumber, TxnEntry>,
+    dirty: LiteMap<PartitionIndex, BTreeSet<TxnNumber>>,
+    entries: Map<TxnNumber, Box<TxnEntry>>,
     numbers: BTreeMap<Arc<str>, TxnNumber>,
     /// The memory that the entries take, and its limit.
     bytes: usize,
@@ -178,7 +193,7 @@ impl TxnCoordinator {
         if self.slots.len() < before {
             self.active.retain(|index| self.slots.contains_key(index));
             self.dirty.retain(|index, _| self.slots.contains_key(index));
-            for no in self.select(|slot| !self.slots.contains_key(&slot)) {
+            for no in self.select(&|slot| !self.slots.contains_key(&slot)) {
                 self.refuse_waiting(no, TxnError::NotCoordinator, TxnError::NotCoordinator);
                 self.forget(no);
             }
@@ -192,8 +207,8 @@ impl TxnCoordinator {
         self.image = image.clone();
     }
 
-    fn select(&self, is_wanted: impl Fn(PartitionIndex) -> bool) -> Vec<TxnNumber> {
-        self.entries.iter().filter(|(_, entry)| is_wanted(entry.slot)).map(|(no, _)| *no).collect()
+    fn select(&self, is_wanted: &dyn Fn(PartitionIndex) -> bool) -> Vec<TxnNumber> {
+        self.entries.iter().filter(|(_, entry)| is_wanted(entry.slot)).map(|(no, _)| *no).collect_sorted()
     }
 
     fn entry(&mut self, no: TxnNumber) -> &mut TxnEntry {
@@ -204,7 +219,7 @@ impl TxnCoordinator {
         *self.numbers.entry(Arc::clone(&id)).or_insert_with(|| {
             self.last += 1;
             self.bytes += id_bytes(&id);
-            self.entries.insert(TxnNumber(self.last), TxnEntry { id, slot, ..TxnEntry::default() });
+            self.entries.insert(TxnNumber(self.last), Box::new(TxnEntry { id, slot, ..TxnEntry::default() }));
             TxnNumber(self.last)
         })
     }
@@ -248,12 +263,14 @@ impl TxnCoordinator {
         self.check(id)?;
         let entry = &self.entries[self.numbers.get(id).ok_or(TxnError::NotFound)?];
         let mut txn = entry.txn.clone().ok_or(TxnError::NotFound)?;
-        if let Some(PendingMarkers { left, .. }) = &entry.pending_markers {
-            txn.partitions.retain(|name, indexes| {
-                let Some(topic) = self.image.topic(name) else { return false };
-                indexes.retain(|index| left.contains_key(&topic.partition_id(*index)));
-                !indexes.is_empty()
-            });
+        if let Some(pending_markers) = &entry.pending_markers {
+            for (name, mut indexes) in std::mem::take(&mut txn.partitions) {
+                let Some(topic) = self.image.topic(&name) else { continue };
+                indexes.retain(|index| pending_markers.find(topic.partition_id(*index)).is_some());
+                if !indexes.is_empty() {
+                    txn.partitions.insert(name, indexes);
+                }
+            }
         }
         Ok(txn)
     }
@@ -289,7 +306,7 @@ impl TxnCoordinator {
             let slot = self.slots.get_mut(index).expect("only slots of this node are active");
             if slot.is_idle() {
                 for no in self.dirty.remove(index).unwrap_or_default() {
-                    let TxnEntry { id, txn, version, .. } = &self.entries[&no];
+                    let TxnEntry { id, txn, version, .. } = &*self.entries[&no];
                     let changes = vec![TxnRecord(Arc::clone(id), txn.clone())];
                     slot.commit(SlotWrite { changes, waiter: (no, *version), txn: None });
                 }
@@ -320,7 +337,7 @@ impl TxnCoordinator {
                     }
                 }
                 if is_first {
-                    self.select(|slot| slot == index).into_iter().for_each(|no| self.take_over(no));
+                    self.select(&|slot| slot == index).into_iter().for_each(|no| self.take_over(no));
                 }
             }
             // Later reads find only this coordinator's own records.

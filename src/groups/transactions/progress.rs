@@ -1,14 +1,15 @@
 //! Runs the state machine of each transactional id: applies requests, queues replies and markers, and handles timeouts.
 //! This module does no I/O.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::transactions::{Transaction, TxnError, TxnReply, TxnResult, TxnState, TxnStep};
 use highwater_shards::transaction::{CoordinatorStamp, EndTransactionRequest, Outcome};
+use litemap::LiteMap;
 
 use super::rules::TxnRules;
-use super::{Markers, PendingMarkers, TxnCoordinator, TxnNumber, TxnTimer};
+use super::{MarkerState, Markers, PendingMarkers, TxnCoordinator, TxnNumber, TxnTimer};
 use crate::AskId;
 
 /// How long a producer's requests may go without progress before they fail with a retriable error. A request waits for
@@ -134,10 +135,14 @@ impl TxnCoordinator {
         let stamp = self.stamp(no);
         let txn = self.entries[&no].txn.as_ref().expect("its outcome is decided");
         let topics = txn.partitions.iter().filter_map(|(name, all)| Some((self.image.topic(name)?, all)));
-        let left = topics.flat_map(|(topic, all)| all.iter().map(|index| (topic.partition_id(*index), None)));
+        let left = topics.flat_map(|(topic, all)| all.iter().map(|index| topic.partition_id(*index)));
         let pending_markers = PendingMarkers {
             ending: EndTransactionRequest::Decided(txn.producer, outcome, stamp),
-            left: left.collect(),
+            left: left
+                .collect_sorted()
+                .into_iter()
+                .map(|partition| (partition, MarkerState::Unsent))
+                .collect(),
         };
         self.entry(no).pending_markers = Some(pending_markers);
         self.send_markers(no);
@@ -149,11 +154,12 @@ impl TxnCoordinator {
     fn send_markers(&mut self, no: TxnNumber) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let Some(PendingMarkers { ending, left }) = &mut entry.pending_markers else { return };
-        let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        left.retain(|&partition, sent| {
+        let mut by_node: LiteMap<_, Vec<_>> = LiteMap::new();
+        left.retain_mut(|&mut (partition, ref mut marker)| {
             let Some(state) = self.image.partition(partition) else { return false };
+            let sent = MarkerState::Sent(state.leader_epoch);
             if let Some(leader) = state.leader
-                && sent.replace(state.leader_epoch) != Some(state.leader_epoch)
+                && std::mem::replace(marker, sent) != sent
             {
                 by_node.entry(leader).or_default().push((partition, state.leader_epoch));
             }
@@ -174,21 +180,24 @@ impl TxnCoordinator {
     pub fn on_marked(&mut self, markers: &Markers, result: &TxnResult) {
         let pending_markers =
             self.entries.get_mut(&markers.no).and_then(|entry| entry.pending_markers.as_mut());
-        let Some(PendingMarkers { left, .. }) =
+        let Some(pending_markers) =
             pending_markers.filter(|pending_markers| pending_markers.ending == markers.ending)
         else {
             return;
         };
         for (at, (partition, epoch)) in markers.partitions.iter().enumerate() {
+            let Some(found) = pending_markers.find(*partition) else { continue };
+            let (_, marker) = &mut pending_markers.left[found];
             // Only the newest leader's answer counts. Otherwise the request to it could end the next transaction.
-            if left.get(partition) != Some(&Some(*epoch)) {
+            if *marker != MarkerState::Sent(*epoch) {
                 continue;
             }
-            match result {
-                Ok(TxnReply::Marked(all)) if all.get(at) == Some(&Ok(())) => left.remove(partition),
-                _ => left.insert(*partition, None),
+            *marker = match result {
+                Ok(TxnReply::Marked(all)) if all.get(at) == Some(&Ok(())) => MarkerState::Written,
+                _ => MarkerState::Unsent,
             };
         }
+        pending_markers.left.retain(|(_, marker)| *marker != MarkerState::Written);
         self.complete_if_marked(markers.no);
     }
 

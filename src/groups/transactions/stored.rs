@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::transactions::{Transaction, TxnState};
 use highwater_shards::ids::{PartitionIndex, ProducerEpoch, ProducerId, TopicId};
 use highwater_shards::transaction::Producer;
@@ -86,7 +87,7 @@ fn get_producer(bytes: &mut &[u8]) -> Option<Producer> {
 fn get_topic(bytes: &mut &[u8]) -> Option<(Arc<str>, BTreeSet<PartitionIndex>)> {
     let name = get_text(bytes)?;
     let indexes = get_many(bytes, |bytes| bytes.try_get_u32().ok())?;
-    Some((name.into(), indexes.into_iter().map(PartitionIndex).collect()))
+    Some((name.into(), indexes.into_iter().map(PartitionIndex).collect_tree()))
 }
 
 fn get_value(bytes: &mut &[u8]) -> Option<Transaction> {
@@ -94,7 +95,7 @@ fn get_value(bytes: &mut &[u8]) -> Option<Transaction> {
         producer: get_producer(bytes)?,
         timeout_ms: bytes.try_get_u32().ok()?,
         state: *TxnState::ALL.get(usize::from(bytes.try_get_u8().ok()?))?,
-        partitions: get_many(bytes, get_topic)?.into_iter().collect(),
+        partitions: get_many(bytes, get_topic)?.into_iter().collect_tree(),
         updated_ms: bytes.try_get_i64().ok()?,
         started_ms: bytes.try_get_i64().ok()?,
         previous: get_producer(bytes),
