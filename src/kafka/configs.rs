@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::NodeId;
 
@@ -255,7 +256,7 @@ fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
         let all = listeners.flat_map(|listener| {
             Brokers::of(node, listener).map(|(_, at)| format!("{}://{}:{}", listener.name, at.host, at.port))
         });
-        Vec::from_iter(all.collect::<std::collections::BTreeSet<_>>()).join(",")
+        all.collect_distinct().join(",")
     });
     let rack = image.nodes.get(&config.node).and_then(|node| node.rack.clone());
     let mut entries = vec![
@@ -478,9 +479,9 @@ fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Res
         changes.push(ConfigChange { key: of_topics.flatten().unwrap_or(&change.name).to_owned(), op });
     }
     if let Some((name, _)) =
-        counted(changes.iter().map(|change| &change.key)).into_iter().find(|&(_, count)| count > 1)
+        counted(changes.iter().map(|change| change.key.as_str())).into_iter().find(|&(_, count)| count > 1)
     {
-        return Err(topic_config::InvalidSetting::Twice { name: name.clone() }.into());
+        return Err(topic_config::InvalidSetting::Twice { name: name.to_owned() }.into());
     }
     if let ConfigResource::Topic(name) = &resource {
         topic_name::check(name)?;

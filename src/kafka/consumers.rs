@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::TopicId;
 
 use super::errors::ErrorCode;
@@ -69,7 +70,7 @@ pub(super) fn heartbeat(
         client_id: client_id.unwrap_or_default().to_owned(),
         client_host: format!("/{}", peer.ip()),
         rebalance_timeout_ms: u32::try_from(request.rebalance_timeout_ms).ok(),
-        topics: request.subscribed_topic_names.map(|names| names.into_iter().collect()),
+        topics: request.subscribed_topic_names.map(|names| names.into_iter().collect_tree()),
         pattern: request.subscribed_topic_regex,
         assignor,
         owned: request.topic_partitions.map(owned),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use highwater_shards::ids::{ConnId, LeaderEpoch, PartitionId, Revision, ShardId};
+use highwater_shards::ids::{ConnId, LeaderEpoch, Map, PartitionId, Revision, ShardId};
 use highwater_shards::mail::Token;
 
 use crate::route::TopicKey;
@@ -12,7 +12,7 @@ pub(crate) type FetchSessionKey = (TopicKey, i32);
 /// The fetch sessions of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct FetchSessionCache {
-    pub(crate) by_conn: BTreeMap<ConnId, FetchSession>,
+    pub(crate) by_conn: Map<ConnId, FetchSession>,
     pub(crate) partitions: usize,
     pub(crate) last_id: i32,
 }

@@ -6,7 +6,6 @@
 //!
 //! This module is pure and runs on each shard core.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use highwater_metadata::image::{Image, NodeInfo};
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 use imbl::OrdMap;
+use litemap::LiteMap;
 
 /// How long Metadata responses still name a node after it has stopped. Most restarts take less time, and a longer time
 /// would keep clients retrying a dead host.
@@ -23,7 +23,7 @@ const LISTED_AFTER_STOP_FOR: Duration = Duration::from_secs(60);
 pub(super) struct ListedBrokers {
     known: OrdMap<NodeId, Arc<NodeInfo>>,
     /// When each departed node stopped serving clients.
-    gone: BTreeMap<NodeId, Instant>,
+    gone: LiteMap<NodeId, Instant>,
 }
 
 impl ListedBrokers {
@@ -34,7 +34,9 @@ impl ListedBrokers {
         let known = std::mem::replace(&mut self.known, image.nodes.clone());
         if known.is_empty() {
             // This node starts fenced, and does not know how long other nodes have been away.
-            self.gone.extend(image.nodes.keys().map(|id| (*id, now)));
+            for id in image.nodes.keys() {
+                self.gone.insert(*id, now);
+            }
         }
         for id in known.values().filter(|info| !info.fenced).map(|info| info.id) {
             self.gone.insert(id, now);

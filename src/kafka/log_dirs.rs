@@ -2,8 +2,9 @@
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::image::Image;
 use highwater_metadata::operation::LogDir;
 use highwater_shards::ids::{PartitionId, PartitionIndex};
@@ -30,14 +31,16 @@ pub(super) fn describe(
         Ok(dir) => dir,
         Err(error_code) => return DescribeLogDirsResponse { error_code, ..Default::default() },
     };
-    let named: BTreeSet<_> = request
+    let named = request
         .topics
         .iter()
         .flatten()
         .flat_map(|t| t.partitions.iter().filter_map(|&index| partition_id(image, &t.topic, index)))
-        .collect();
+        .collect_sorted();
     let mut topics: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for (id, bytes) in dir.log_bytes.iter().filter(|(id, _)| request.topics.is_none() || named.contains(id)) {
+    for (id, bytes) in
+        dir.log_bytes.iter().filter(|(id, _)| request.topics.is_none() || named.binary_search(id).is_ok())
+    {
         let Some(topic) = image.topic_by_id(id.topic) else { continue };
         topics.entry(&topic.name).or_default().push(DescribeLogDirsPartition {
             partition_index: id.index.0.cast_signed(),

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{PartitionIndex, TopicId};
 
@@ -109,7 +110,7 @@ pub(super) fn start(
 /// Returns the requested topic names that are valid but do not exist.
 fn missing(request: &MetadataRequest, image: &Image) -> Vec<String> {
     let names = request.topics.iter().flatten().filter(|t| t.topic_id == TopicId::default());
-    let names: BTreeSet<&str> = names.filter_map(|t| t.name.as_deref()).collect();
+    let names: BTreeSet<&str> = names.filter_map(|t| t.name.as_deref()).collect_tree();
     let creatable = |name: &&str| image.topic(name).is_none() && topic_name::check(name).is_ok();
     names.into_iter().filter(creatable).map(str::to_owned).collect()
 }
@@ -125,7 +126,7 @@ pub(super) fn on_reply(
     assert_eq!(results.len(), waiting.creating.len(), "one result for each topic");
     let refused =
         waiting.creating.into_iter().zip(results).filter_map(|(name, result)| Some((name, result.err()?)));
-    answer(kafka, image, header, &waiting.request, &refused.chain(waiting.refused).collect())
+    answer(kafka, image, header, &waiting.request, &refused.chain(waiting.refused).collect_tree())
 }
 
 fn answer(

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::PartitionIndex;
 
@@ -247,8 +248,9 @@ pub(super) fn on_reply(
         }
         (PendingReplicaChange::ElectAll(mut topics), Reply::ElectLeaders(Ok(results))) => {
             let (mut partial, mut asked, mut known) = (PartialResponse::new(), Vec::new(), Vec::new());
-            let changed: BTreeSet<_> = results.iter().map(|(partition, _)| &partition.topic).collect();
-            topics.retain(|topic| !changed.contains(topic));
+            let changed: BTreeSet<&str> =
+                results.iter().map(|(partition, _)| &*partition.topic).collect_tree();
+            topics.retain(|topic| !changed.contains(&**topic));
             topics.iter().for_each(|topic| partial.push_resolved(ReplicaChangeResult::heading(topic)));
             for (partition, result) in results {
                 let index = i32::try_from(partition.index.0).unwrap_or(i32::MAX);

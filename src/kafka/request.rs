@@ -2,12 +2,11 @@
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use highwater_shards::ids::{ConnId, NodeId, ShardId};
 use highwater_shards::mail::Token;
 use highwater_shards::time::{Instant, LogLimit};
+use litemap::LiteMap;
 
 use super::api::{ApiKey, Call, response_frame};
 use super::controller_contact::ControllerContact;
@@ -112,7 +111,7 @@ pub struct Kafka {
     /// Rate limiters for warnings about unsupported requests, keyed by `(API key, version)`. Only the first
     /// `UNSUPPORTED_WARNINGS_MAX` pairs get their own limiter. Further pairs and malformed requests share the limiter with the key
     /// `None`.
-    pub(super) unsupported_warnings: BTreeMap<Option<(i16, i16)>, LogLimit>,
+    pub(super) unsupported_warnings: LiteMap<Option<(i16, i16)>, LogLimit>,
     pub(super) listed: ListedBrokers,
     pub(super) controller_contact: ControllerContact,
     pub(super) fetch_sessions: FetchSessionCache,
@@ -141,7 +140,7 @@ impl Kafka {
             limits: SessionLimits::within(usize::MAX),
             stats: KafkaStats::default(),
             clients: ClientIdentities::default(),
-            unsupported_warnings: BTreeMap::new(),
+            unsupported_warnings: LiteMap::new(),
             listed: ListedBrokers::default(),
             controller_contact: ControllerContact::default(),
             fetch_sessions: FetchSessionCache::default(),

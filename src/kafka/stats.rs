@@ -1,10 +1,10 @@
 //! Statistics of all client sessions of one shard: requests, errors and latencies for each API. The counters are not
 //! atomic, because only the shard's core uses them. That core reports them as [`FrontStats`] on request.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use highwater_shards::stats::{FrontStats, Latencies, RequestStats};
+use litemap::LiteMap;
 
 use super::api::ApiKey;
 use super::errors::ErrorCode;
@@ -13,7 +13,7 @@ use super::errors::ErrorCode;
 #[derive(Clone, Debug)]
 pub(super) struct KafkaStats {
     by_api: [Latencies; ApiKey::ALL.len()],
-    errors: BTreeMap<(ApiKey, ErrorCode), u64>,
+    errors: LiteMap<(ApiKey, ErrorCode), u64>,
     /// Requests that could not be decoded, or whose API or version is not supported.
     pub malformed: u64,
     /// Number of times that any client was throttled.
@@ -24,7 +24,7 @@ impl Default for KafkaStats {
     fn default() -> Self {
         Self {
             by_api: std::array::from_fn(|_| Latencies::default()),
-            errors: BTreeMap::new(),
+            errors: LiteMap::new(),
             malformed: 0,
             pauses: 0,
         }
@@ -40,8 +40,8 @@ impl KafkaStats {
             latency_sum: latencies.sum,
             errors: self
                 .errors
-                .range((api, ErrorCode::ALL[0])..)
-                .take_while(|((of, _), _)| *of == api)
+                .iter()
+                .filter(|((of, _), _)| *of == api)
                 .map(|((_, code), n)| (code.name(), *n))
                 .collect(),
         };

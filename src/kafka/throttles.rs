@@ -8,13 +8,13 @@
 //! This module does no I/O. It runs on each shard core when the metadata changes. Topics are scanned only while some
 //! node has a throttle rate.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::image::Topic;
 use highwater_metadata::node_config::{FOLLOWER_RATE, LEADER_RATE};
 use highwater_metadata::topic_config::{FOLLOWER_THROTTLED, LEADER_THROTTLED, replica_list};
 use highwater_shards::front::{Throttle, Throttles};
 use highwater_shards::ids::{NodeId, PartitionIndex};
+use litemap::LiteMap;
 
 use super::route::Brokers;
 
@@ -26,7 +26,7 @@ pub(super) fn of(brokers: Brokers<'_>) -> Throttles {
 
 /// Returns the limits of the balancer's moves. A shard has one limit for each follower, so its moves there add up.
 fn of_moves(Brokers { image, local_node: this }: Brokers<'_>) -> Throttles {
-    let (mut sums, mut own) = (BTreeMap::new(), Vec::new());
+    let (mut sums, mut own) = (LiteMap::new_vec(), Vec::new());
     for (&id, moving) in &image.balance.moves {
         let led = image.partition(id).filter(|state| state.leader == Some(this));
         let Some((state, rate)) = led.zip(moving.bytes_per_second) else { continue };
@@ -37,7 +37,7 @@ fn of_moves(Brokers { image, local_node: this }: Brokers<'_>) -> Throttles {
     }
     let limit =
         |id, follower| Throttle { leader: None, follower: Some(sums[&(image.local_shard(id), follower)]) };
-    own.into_iter().map(|(id, follower)| ((id, follower), limit(id, follower))).collect()
+    own.into_iter().map(|(id, follower)| ((id, follower), limit(id, follower))).collect_tree()
 }
 
 fn of_settings(brokers: Brokers<'_>) -> Throttles {
@@ -46,8 +46,8 @@ fn of_settings(brokers: Brokers<'_>) -> Throttles {
         return Throttles::new();
     }
     let rate = |node, name| image.nodes.get(&node)?.config.get(name)?.parse::<u64>().ok();
-    let mut senders: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
-    let (mut shards, mut own) = (BTreeSet::new(), Vec::new());
+    let mut senders: LiteMap<NodeId, Vec<NodeId>> = LiteMap::new();
+    let (mut shards, mut own) = (Vec::new(), Vec::new());
     let has_lists = |topic: &Topic| {
         topic.config.contains_key(LEADER_THROTTLED) || topic.config.contains_key(FOLLOWER_THROTTLED)
     };
@@ -62,11 +62,11 @@ fn of_settings(brokers: Brokers<'_>) -> Throttles {
                 let sent = rate(leader, LEADER_RATE).filter(|_| leaders(index, leader));
                 let received = rate(follower, FOLLOWER_RATE).filter(|_| followers(index, follower));
                 if received.is_some() {
-                    senders.entry(follower).or_default().insert(leader);
+                    add_once(senders.entry(follower).or_default(), leader);
                 }
                 if leader == this && sent.or(received).is_some() {
                     let id = topic.partition_id(PartitionIndex(index));
-                    shards.insert(image.local_shard(id));
+                    add_once(&mut shards, image.local_shard(id));
                     own.push((id, follower, sent, received));
                 }
             }
@@ -78,7 +78,13 @@ fn of_settings(brokers: Brokers<'_>) -> Throttles {
             let received = received.map(|rate| rate / senders[&follower].len() as u64);
             ((id, follower), Throttle { leader: sent.map(part), follower: received.map(part) })
         })
-        .collect()
+        .collect_tree()
+}
+
+fn add_once<T: PartialEq>(all: &mut Vec<T>, item: T) {
+    if !all.contains(&item) {
+        all.push(item);
+    }
 }
 
 /// Returns a function that tells whether a replica is listed as throttled. `setting` names the topic setting that holds
@@ -86,7 +92,8 @@ fn of_settings(brokers: Brokers<'_>) -> Throttles {
 fn listed(brokers: Brokers<'_>, topic: &Topic, setting: &str) -> impl Fn(u32, NodeId) -> bool {
     let list = topic.config.get(setting).map_or("", String::as_str);
     let pairs = replica_list(list).into_iter().flatten();
-    let replicas: BTreeSet<_> =
-        pairs.filter_map(|(index, broker)| Some((index, brokers.node(broker.try_into().ok()?)?))).collect();
-    move |index, node| list == "*" || replicas.contains(&(index, node))
+    let replicas = pairs
+        .filter_map(|(index, broker)| Some((index, brokers.node(broker.try_into().ok()?)?)))
+        .collect_sorted();
+    move |index, node| list == "*" || replicas.binary_search(&(index, node)).is_ok()
 }

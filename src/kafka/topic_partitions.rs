@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::image::{Image, PartitionState};
 use highwater_metadata::slots::is_internal;
 use highwater_metadata::topic_name;
@@ -33,7 +34,7 @@ pub(super) fn describe(
 ) -> Result<ResponseParts, DecodeError> {
     let request: DescribeTopicPartitionsRequest = header.body(r)?;
     let brokers = Brokers { image, local_node: kafka.config.node };
-    let named: BTreeSet<&str> = request.topics.iter().map(|topic| topic.name.as_str()).collect();
+    let named: BTreeSet<&str> = request.topics.iter().map(|topic| topic.name.as_str()).collect_tree();
     let mut response = DescribeTopicPartitionsResponse::default();
     let bare = |kafka: &mut Kafka, name: &str, code: ErrorCode| {
         kafka.stats.error(header.api, code);

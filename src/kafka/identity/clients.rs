@@ -2,7 +2,6 @@
 //! Apart from logging, this module does no I/O and reads no clock.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use highwater_shards::ids::{ConnId, Map};
 use highwater_shards::stats::LoginStats;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use super::SecurityConfig;
 use highwater_metadata::security::authorizer::Subject;
@@ -34,7 +34,7 @@ pub struct ClientIdentity {
 #[derive(Debug, Default)]
 pub struct ClientIdentities {
     identities: Map<ConnId, ClientIdentity>,
-    logins: BTreeMap<&'static str, LoginStats>,
+    logins: LiteMap<&'static str, LoginStats>,
     /// Number of SASL exchanges so far. This counter makes each nonce unique.
     pub exchanges: u64,
     pub failed_logins: WarningLimiter,

@@ -12,6 +12,8 @@ use super::*;
 use crate::wire::{DecodeError, Reader, Uuid, Version, Wire, Writer};
 
 messages! {
+    inline;
+
     struct FetchRequest {
         cluster_id: Option<String> [12..], tag 0;
         replica_id: i32 [..=14] = -1;

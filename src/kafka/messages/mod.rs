@@ -10,7 +10,8 @@
 //!   versions. It is sent only if it differs from its default.
 //!
 //! The type is an `Option` if the field can be null. [`messages!`]
-//! turns each table into a structure that can be encoded and decoded.
+//! turns each table into a structure that can be encoded and decoded. Tables that carry records follow
+//! `inline;`, and have the code for their fields inlined. The others call it, which leaves much less to compile.
 
 pub mod admin;
 pub mod api_versions;
@@ -66,8 +67,14 @@ macro_rules! if_untagged {
     ({$($body:tt)*} $tag:literal) => {};
 }
 
+macro_rules! if_any_tagged {
+    ({$($then:tt)*} else {$($otherwise:tt)*}) => { $($otherwise)* };
+    ({$($then:tt)*} else {$($otherwise:tt)*} $($tag:literal)+) => { $($then)* };
+}
+
 macro_rules! messages {
-    ($(
+    (inline; $($tables:tt)*) => { messages! { @read, write; $($tables)* } };
+    (@$read:ident, $write:ident; $(
         $(#[$meta:meta])*
         struct $name:ident {
             $($(#[$field_meta:meta])* $field:ident: $ty:ty $([$versions:expr])? $(= $default:expr)? $(, tag $tag:literal)?;)*
@@ -98,6 +105,7 @@ macro_rules! messages {
 
         impl $crate::wire::Wire for $name {
             #[allow(unused_variables, reason = "a table may have no field that depends on the version")]
+            #[inline]
             fn size_min(v: $crate::wire::Version) -> usize {
                 let mut size = usize::from(v.flexible);
                 $(if_untagged!({
@@ -114,30 +122,36 @@ macro_rules! messages {
             ) -> Result<Self, $crate::wire::DecodeError> {
                 #[allow(unused_mut, reason = "a table may be empty")]
                 let mut m = Self::default();
+                let mut fields = $crate::wire::FieldReader::new(r, v);
                 $(if_untagged!({
                     if present!(v $(, $versions)?) {
-                        m.$field = $crate::wire::Wire::decode(r, v)
-                            .map_err(|e| e.within(concat!(stringify!($name), ".", stringify!($field))))?;
+                        fields.$read(&mut m.$field, concat!(stringify!($name), ".", stringify!($field)));
                     }
                 } $($tag)?);)*
-                #[allow(unused_variables, reason = "most tables have no tagged fields")]
-                r.tags(v, |r, tag| {
-                    $(if_tagged!({
-                        if tag == $($tag)? && present!(v $(, $versions)?) {
-                            m.$field = $crate::wire::Wire::decode(r, v)?;
-                            return Ok(true);
-                        }
-                    } $($tag)?);)*
-                    Ok(false)
-                })
-                .map_err(|e| e.within(concat!(stringify!($name), ".tags")))?;
-                Ok(m)
+                if_any_tagged!({
+                    let known = &mut |r: &mut $crate::wire::Reader<'_>, tag: u32| {
+                        $(if_tagged!({
+                            if tag == $($tag)? && present!(v $(, $versions)?) {
+                                m.$field = $crate::wire::Wire::decode(r, v)?;
+                                return Ok(true);
+                            }
+                        } $($tag)?);)*
+                        Ok(false)
+                    };
+                    fields.tags(known, concat!(stringify!($name), ".tags"));
+                } else {
+                    fields.skip_tags(concat!(stringify!($name), ".tags"));
+                } $($($tag)?)*);
+                match fields.error {
+                    None => Ok(m),
+                    Some(error) => Err(error),
+                }
             }
 
             fn encode(&self, w: &mut $crate::wire::Writer, v: $crate::wire::Version) {
                 $(if_untagged!({
                     if present!(v $(, $versions)?) {
-                        $crate::wire::Wire::encode(&self.$field, w, v);
+                        w.$write(&self.$field, v);
                     }
                 } $($tag)?);)*
                 if v.flexible {
@@ -148,7 +162,7 @@ macro_rules! messages {
                         let $field = present!(v $(, $versions)?) && self.$field != $field;
                         count += u32::from($field);
                     } $($tag)?);)*
-                    w.varint(count);
+                    w.tag_count(count);
                     $(if_tagged!({
                         if $field {
                             w.tag($($tag)?, |w| $crate::wire::Wire::encode(&self.$field, w, v));
@@ -175,6 +189,7 @@ macro_rules! messages {
             }
         }
     )*};
+    ($($tables:tt)*) => { messages! { @read_outlined, write_outlined; $($tables)* } };
 }
 
 /// Associates each request type with its API key and its response type.
@@ -187,4 +202,4 @@ macro_rules! calls {
     )*};
 }
 
-use {calls, default_of, if_tagged, if_untagged, messages, present};
+use {calls, default_of, if_any_tagged, if_tagged, if_untagged, messages, present};

@@ -9,6 +9,8 @@ use highwater_shards::ids::TopicId;
 use super::*;
 
 messages! {
+    inline;
+
     struct ProduceRequest {
         transactional_id: Option<String> [3..];
         acks: i16;

@@ -53,6 +53,10 @@ messages! {
         subscribed_topic_names: Vec<String>;
         assignment: DescribedAssignment;
     }
+}
+
+messages! {
+    inline;
 
     struct ShareFetchRequest {
         group_id: Option<String>;
@@ -156,7 +160,9 @@ messages! {
         error_message: Option<String>;
         current_leader: LeaderIdAndEpoch;
     }
+}
 
+messages! {
     struct DescribeShareGroupOffsetsRequest {
         groups: Vec<DescribeShareGroupOffsetsRequestGroup>;
         /// Highwater's own: asks for each partition's `status`.

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::image::Image;
 use highwater_metadata::quotas::{Entity, EntityType, Quota, Rates};
 use highwater_shards::time::Instant;
@@ -83,7 +84,7 @@ impl QuotaMeter {
         let pairs =
             users.into_iter().flat_map(|user| choices(EntityType::ClientId).map(|id| [user.clone(), id]));
         for parts in pairs.chain(choices(EntityType::Ip).map(|ip| [ip, None])) {
-            let entity: Entity = parts.into_iter().flatten().collect();
+            let entity: Entity = parts.into_iter().flatten().collect_tree();
             for (&quota, rate) in image.quotas.get(&entity).into_iter().flatten() {
                 let names: Vec<_> =
                     entity.iter().map(|(&kind, own)| (kind, own.as_deref().unwrap_or(name(kind)))).collect();

@@ -12,6 +12,7 @@ use highwater_metadata::image::Image;
 use highwater_metadata::quotas::{Entity, EntityType, Quota, QuotaChange, Rate};
 use highwater_metadata::request::{Refusal, Reply, Request};
 use highwater_shards::front::Cx;
+use litemap::LiteMap;
 
 pub(super) use self::meter::{QuotaClient, QuotaMeter};
 use super::errors::ErrorCode;
@@ -48,10 +49,9 @@ fn entity_type(name: &str) -> Result<EntityType, Refusal> {
 }
 
 /// Checks that an entity or filter names each entity type at most once, and does not combine `ip` with another type.
-/// `parts` holds the components by entity type. `count` is the number of components that were sent, including
-/// duplicates.
-fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), Refusal> {
-    if parts.len() < count || (count > 1 && parts.contains_key(&EntityType::Ip)) {
+/// `types` is the number of distinct types. `count` is the number of components that were sent, including duplicates.
+fn check_parts(types: usize, has_ip: bool, count: usize) -> Result<(), Refusal> {
+    if types < count || (count > 1 && has_ip) {
         return Err(invalid("name each entity type once, and ip only by itself"));
     }
     Ok(())
@@ -63,10 +63,10 @@ fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), R
 /// - `None`: any name, including the default.
 /// - `Some(None)`: only the default, as in "the default user quota".
 /// - `Some(Some(name))`: exactly that name.
-type QuotaFilter<'a> = BTreeMap<EntityType, Option<&'a Option<String>>>;
+type QuotaFilter<'a> = LiteMap<EntityType, Option<&'a Option<String>>>;
 
 fn filter(components: &[ComponentData]) -> Result<QuotaFilter<'_>, (ErrorCode, Refusal)> {
-    let mut parts = BTreeMap::new();
+    let mut parts = LiteMap::new();
     for ComponentData { entity_type: kind, match_type, r#match: name } in components {
         let kind = entity_type(kind).map_err(|refusal| (ErrorCode::UnsupportedVersion, refusal))?;
         if !matches!((match_type, name), (0, Some(_)) | (1 | 2, None)) {
@@ -77,7 +77,8 @@ fn filter(components: &[ComponentData]) -> Result<QuotaFilter<'_>, (ErrorCode, R
         }
         parts.insert(kind, (*match_type != 2).then_some(name));
     }
-    check_parts(&parts, components.len()).map_err(|refusal| (ErrorCode::InvalidRequest, refusal))?;
+    check_parts(parts.len(), parts.contains_key(&EntityType::Ip), components.len())
+        .map_err(|refusal| (ErrorCode::InvalidRequest, refusal))?;
     Ok(parts)
 }
 
@@ -142,18 +143,19 @@ pub(super) fn alter(
 }
 
 fn change(entry: &RequestedEntryData) -> Result<QuotaChange, Refusal> {
-    let parts =
-        entry.entity.iter().map(|part| Ok((entity_type(&part.entity_type)?, part.entity_name.clone())));
-    let mut entity = parts.collect::<Result<Entity, Refusal>>()?;
-    check_parts(&entity, entry.entity.len())?;
-    if entity.is_empty() || counted(entry.ops.iter().map(|op| &op.key)).len() < entry.ops.len() {
+    let mut entity = Entity::new();
+    for part in &entry.entity {
+        entity.insert(entity_type(&part.entity_type)?, part.entity_name.clone());
+    }
+    let is_ip = entity.contains_key(&EntityType::Ip);
+    check_parts(entity.len(), is_ip, entry.entity.len())?;
+    if entity.is_empty() || counted(entry.ops.iter().map(|op| op.key.as_str())).len() < entry.ops.len() {
         return Err(invalid("name a user, a client-id or an ip, and each quota once"));
     }
     if let Some(Some(name)) = entity.get_mut(&EntityType::Ip) {
         let address: IpAddr = name.parse().map_err(|_| invalid(format!("'{name}' is not an IP address")))?;
         *name = address.to_canonical().to_string();
     }
-    let is_ip = entity.contains_key(&EntityType::Ip);
     let mut rates = BTreeMap::new();
     for OpData { key, value, remove } in &entry.ops {
         let Some(&(quota, _, whole_max)) =

@@ -25,9 +25,9 @@ pub(crate) fn describe(
 ) -> Result<ResponseParts, DecodeError> {
     let request: DescribeUserScramCredentialsRequest = header.body(r)?;
     let users = &image.security.users;
-    let mut counts = counted(request.users.iter().flatten().map(|user| &user.name));
+    let mut counts = counted(request.users.iter().flatten().map(|user| user.name.as_str()));
     if counts.is_empty() {
-        counts.extend(users.keys().map(|name| (name, 1)));
+        counts.extend(users.keys().map(|name| (name.as_str(), 1)));
     }
     let info = |(scram, credential): (&Scram, &Credential)| CredentialInfo {
         mechanism: *scram as i8,
@@ -42,7 +42,12 @@ pub(crate) fn describe(
             Some(user) => (ErrorCode::None, None, user.iter().map(info).collect()),
         };
         let (error_code, error_message) = (kafka.error_code(header, code), words.map(str::to_owned));
-        DescribeUserScramCredentialsResult { user: name.clone(), error_code, error_message, credential_infos }
+        DescribeUserScramCredentialsResult {
+            user: name.to_owned(),
+            error_code,
+            error_message,
+            credential_infos,
+        }
     });
     Ok(header
         .answer(&DescribeUserScramCredentialsResponse { results: results.collect(), ..Default::default() }))

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::command::{Edit, QueueChange};
 use highwater_metadata::groups::request::{
     ConsumerHeartbeat, DescribedConsumers, GroupError, GroupReply, GroupRequest, LEAVE, MemberState,
@@ -78,7 +79,7 @@ pub(super) fn heartbeat(
         rack: request.rack_id,
         client_id: client_id.unwrap_or_default().to_owned(),
         client_host: format!("/{}", peer.ip()),
-        topics: request.subscribed_topic_names.map(|names| names.into_iter().collect()),
+        topics: request.subscribed_topic_names.map(|names| names.into_iter().collect_tree()),
         ..ConsumerHeartbeat::default()
     }));
     if let Err(error) = authorize(kafka, cx.view, header, &mut beat) {

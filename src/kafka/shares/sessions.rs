@@ -9,8 +9,9 @@ use highwater_metadata::group_config::ShareSettings;
 use highwater_metadata::image::Image;
 use highwater_queues::wire::{QueueCall, QueueReply, QueueRequest, TakeLimits};
 use highwater_shards::front::Cx;
-use highwater_shards::ids::{PartitionId, Revision};
+use highwater_shards::ids::{Map, PartitionId, Revision};
 use highwater_shards::mail::{Answer, Op, Token};
+use litemap::LiteMap;
 
 use crate::errors::ErrorCode;
 use crate::request::{Kafka, NUMBER_MASK, share_watch};
@@ -72,9 +73,9 @@ impl ShareSession {
 
 #[derive(Debug, Default)]
 pub(crate) struct ShareSessions {
-    pub(super) all: BTreeMap<u64, ShareSession>,
+    pub(super) all: LiteMap<u64, ShareSession>,
     /// The session and the partition of each watch.
-    watches: BTreeMap<u64, (u64, PartitionId)>,
+    watches: Map<u64, (u64, PartitionId)>,
     /// Numbers sessions and watches. The answers to 0 are ignored.
     last: u64,
 }

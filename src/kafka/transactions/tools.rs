@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::transactions::{Transaction, TxnError, TxnFilter, TxnReply, TxnRequest, TxnState};
@@ -71,8 +72,8 @@ pub(super) fn start(
 
 fn list(request: ListTransactionsRequest) -> (PendingTxnAdminRequest, TxnRequest) {
     let filter = TxnFilter {
-        states: request.state_filters.into_iter().collect(),
-        producers: request.producer_id_filters.iter().map(|id| ProducerId(id.cast_unsigned())).collect(),
+        states: request.state_filters.into_iter().collect_tree(),
+        producers: request.producer_id_filters.iter().map(|id| ProducerId(id.cast_unsigned())).collect_tree(),
         older_than_ms: Some(request.duration_filter).filter(|ms| *ms >= 0),
         pattern: request.transactional_id_pattern.filter(|pattern| !pattern.is_empty()),
     };

@@ -7,10 +7,12 @@
 //!
 //! Source: the Kafka protocol guide, "Protocol Primitive Types", and KIP-482 (flexible versions).
 
+mod fields;
 mod types;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+pub(crate) use fields::FieldReader;
 pub use types::{Nullable, Uuid, Wire};
 
 /// Maximum number of array elements in one request, including those in nested arrays.

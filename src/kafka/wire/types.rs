@@ -179,7 +179,8 @@ impl<T: Wire> Wire for Vec<T> {
     }
 
     fn decode(r: &mut Reader<'_>, v: Version) -> Result<Self> {
-        Self::decode_nullable(r, v)?.ok_or_else(|| r.error(DecodeKind::Null))
+        let count = r.array_len(v, T::size_min(v))?;
+        decode_elements(r, v, count)
     }
 
     fn encode(&self, w: &mut Writer, v: Version) {
@@ -190,14 +191,21 @@ impl<T: Wire> Wire for Vec<T> {
     }
 }
 
+fn decode_elements<T: Wire>(r: &mut Reader<'_>, v: Version, count: usize) -> Result<Vec<T>> {
+    let mut elements = Vec::with_capacity(count);
+    for _ in 0..count {
+        match T::decode(r, v) {
+            Ok(element) => elements.push(element),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(elements)
+}
+
 impl<T: Wire> Nullable for Vec<T> {
     fn decode_nullable(r: &mut Reader<'_>, v: Version) -> Result<Option<Self>> {
         let Some(count) = r.count(v, T::size_min(v))? else { return Ok(None) };
-        let mut elements = Self::with_capacity(count);
-        for _ in 0..count {
-            elements.push(T::decode(r, v)?);
-        }
-        Ok(Some(elements))
+        decode_elements(r, v, count).map(Some)
     }
 
     fn encode_null(w: &mut Writer, v: Version) {
