@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use litemap::LiteMap;
+
 use crate::QueueLimits;
 use crate::run::{LedgerPosition, PageLink, PageLost, RunWriter, SortedRun};
 use crate::state::QueueState;
@@ -33,7 +35,7 @@ impl RunMerge {
                 .iter()
                 .any(|merge| merge.sources.contains(&id) || merge.target.is_some_and(|(of, _)| of == id))
         };
-        let mut tiers = BTreeMap::<_, Vec<u64>>::new();
+        let mut tiers = LiteMap::<_, Vec<u64>>::new();
         for (id, run) in
             state.runs().iter().filter(|(id, run)| !is_used(**id) && run.outdated_until().is_none())
         {

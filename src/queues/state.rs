@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::PartitionId;
 use serde::{Deserialize, Serialize};
 
@@ -149,7 +150,7 @@ impl QueueState {
             [&mut self.changed_slots, &mut self.changed_ranges].map(std::mem::take);
         if from.is_none() {
             (changed, ranges) = (Vec::new(), self.deferred.keys().copied().collect());
-            self.changed_runs = self.runs.keys().copied().collect();
+            self.changed_runs = self.runs.keys().copied().collect_tree();
         }
         let runs = std::mem::take(&mut self.changed_runs).into_iter();
         let runs = runs.map(|id| (id, self.runs.get(&id).cloned())).collect();

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::group_config::ShareSettings;
 use highwater_shards::time::Instant;
 
@@ -81,8 +82,9 @@ pub(crate) struct DeliveryWindow {
 impl DeliveryWindow {
     pub fn new(cx: QueueContext, state: QueueState, settings: &ShareSettings) -> Self {
         let key_order =
-            state.slots().iter().filter_map(|(offset, slot)| Some((slot.key?, *offset))).collect();
-        let deferred = state.deferred().iter().map(|(first, range)| (range.earliest_ms, *first)).collect();
+            state.slots().iter().filter_map(|(offset, slot)| Some((slot.key?, *offset))).collect_tree();
+        let deferred =
+            state.deferred().iter().map(|(first, range)| (range.earliest_ms, *first)).collect_tree();
         let offsets = Vec::from_iter(state.slots().keys().copied());
         let (stored_next, rules) = (state.next, DelayRules::of(settings));
         let mut window = Self { stored_next, state, key_order, deferred, rules, ..Self::default() };
