@@ -5,6 +5,7 @@ use std::hash::Hasher as _;
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::batch::{BatchHeader, Record};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
@@ -258,7 +259,11 @@ impl ServiceState {
             addresses: effects.channels().map_or(0, |of| of.addresses as u64),
             refused_records: effects.extension.as_ref().map_or(0, |of| of.refused.count),
             time_ahead_ms: effects.time_ms.saturating_sub(wall_ms).max(0) as u64,
-            gauges: gauges.into_iter().take(GAUGES_MAX).map(|(name, value)| (name.into(), value)).collect(),
+            gauges: gauges
+                .into_iter()
+                .take(GAUGES_MAX)
+                .map(|(name, value)| (name.into(), value))
+                .collect_tree(),
             status_line: line.chars().take(STATUS_CHARS_MAX).collect(),
         }
     }

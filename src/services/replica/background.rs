@@ -212,7 +212,7 @@ impl<C> ServiceReplica<C> {
             return self.reroute(cx, to, number);
         }
         // The topic recognises a repetition by its sequence numbers alone.
-        let is_restamped = self.restamped.contains(name);
+        let is_restamped = self.restamped.contains_key(name);
         let timestamp =
             |time_ms| if is_restamped || time_ms > cx.wall_ms + AHEAD_MS_MAX { cx.wall_ms } else { time_ms };
         let step = |(index, batch)| (ServiceOpTarget::Topic(name.clone(), index), append(cx, batch));
@@ -356,7 +356,7 @@ impl<C> ServiceReplica<C> {
                         return self.reroute(cx, OutboxTarget::Topic(name), number);
                     }
                     Err(PartitionError::InvalidTimestamp | PartitionError::TimestampTooOld) => {
-                        self.restamped.insert(name);
+                        self.restamped.insert(name, ());
                     }
                     Ok(_) if is_last => _ = self.restamped.remove(&name),
                     _ => {}

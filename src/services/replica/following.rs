@@ -58,9 +58,11 @@ impl<C> ServiceReplica<C> {
             Answer::Read(Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) })) => {
                 if self.status.applied < ends.log_start.0 {
                     self.enter(ServicePhase::Loading);
-                    let obstacle = self.last_errors.remove_entry(&None);
+                    let obstacle = self.last_errors.remove(&None);
                     self.let_go("the replica loads a snapshot");
-                    self.last_errors.extend(obstacle);
+                    if let Some(obstacle) = obstacle {
+                        self.last_errors.insert(None, obstacle);
+                    }
                     let load =
                         SnapshotLoad { program: Arc::clone(&self.program), mark_min: ends.log_start.0 };
                     self.outputs.push_back(Output::Load(load));

@@ -11,7 +11,7 @@ mod peers;
 mod polls;
 mod requests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,6 +21,7 @@ use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 use highwater_shards::mail::{Acks, Answer, Op};
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use self::clock::LogClock;
 use self::polls::PushPolls;
@@ -236,7 +237,7 @@ pub struct ServiceReplica<C> {
     /// The first proof that the service is not deterministic.
     divergence: Option<String>,
     /// Why the last attempt at each kind of work has failed, or under `None`, why the state cannot be built.
-    last_errors: BTreeMap<Option<BackgroundWork>, String>,
+    last_errors: LiteMap<Option<BackgroundWork>, String>,
     /// Each caller with the ticket of its append.
     waiters: BTreeMap<AwaitedEntry, (C, u32)>,
     /// Queries that wait for the next barrier, and those that wait for theirs to be applied.
@@ -246,13 +247,13 @@ pub struct ServiceReplica<C> {
     polls: PushPolls<C>,
     clock: LogClock,
     /// The topics that have refused the timestamps of their current shipment.
-    restamped: BTreeSet<String>,
+    restamped: LiteMap<String, ()>,
     /// The version with which an empty log begins, and since when this leader has asked other nodes about it.
     first_version: u32,
     empty_since: Option<Instant>,
     /// Since when this replica leads without a state to answer from.
     unready_since: Option<Instant>,
-    attempts: BTreeMap<BackgroundWork, WorkAttempt>,
+    attempts: LiteMap<BackgroundWork, WorkAttempt>,
     tasks: BTreeMap<u32, ServiceOpPurpose<C>>,
     last_ticket: u32,
     outputs: VecDeque<Output<C>>,
@@ -286,18 +287,18 @@ impl<C> ServiceReplica<C> {
             trimming_below: 0,
             trimmed_below: 0,
             divergence: None,
-            last_errors: BTreeMap::new(),
+            last_errors: LiteMap::new(),
             waiters: BTreeMap::new(),
             queries: Vec::new(),
             barriers: VecDeque::new(),
             has_barrier: false,
             polls: PushPolls::new(),
             clock: LogClock::default(),
-            restamped: BTreeSet::new(),
+            restamped: LiteMap::new(),
             first_version: program.version,
             empty_since: None,
             unready_since: None,
-            attempts: BTreeMap::new(),
+            attempts: LiteMap::new(),
             tasks: BTreeMap::new(),
             last_ticket: 0,
             outputs: VecDeque::new(),

@@ -24,6 +24,7 @@ pub(super) struct SimulatedLog {
 }
 
 impl SimulatedLog {
+    #[inline]
     pub fn append(&mut self, batch: &[u8]) -> Result<Appended, PartitionError> {
         let header = parse_header(batch).expect("a replica has written it");
         let (base_offset, log_start) = (Offset(self.end), Offset(self.start));
@@ -48,6 +49,7 @@ impl SimulatedLog {
     }
 
     /// Reads up to `count` batches at a replica that knows of the records below `known`.
+    #[inline]
     pub fn read(&self, from: u64, known: u64, count: usize) -> Result<ReadOut, ReadError> {
         let (high_watermark, log_start) = (Offset(known), Offset(self.start));
         if from < self.start {
@@ -65,6 +67,7 @@ impl SimulatedLog {
         })
     }
 
+    #[inline]
     pub fn trim(&mut self, before: u64) -> Offset {
         self.start = self.start.max(before);
         self.batches = self.batches.split_off(&self.start);
@@ -79,11 +82,13 @@ pub(super) struct FlakySnapshotPartition<'a> {
 }
 
 impl SnapshotPartition for FlakySnapshotPartition<'_> {
+    #[inline]
     fn append(&mut self, batch: Bytes) -> io::Result<u64> {
         let last = (0..(self.copies)()).filter_map(|_| self.log.append(&batch).ok()).last();
         last.map(|at| at.base_offset.0).ok_or_else(|| io::Error::other("the simulation has cut the link"))
     }
 
+    #[inline]
     fn read(&mut self, offset: Offset) -> io::Result<ReadOut> {
         Ok(self.log.read(offset.0.max(self.log.start), self.log.end, 2).unwrap_or_default())
     }

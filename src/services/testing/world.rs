@@ -2,6 +2,8 @@
 //!
 //! The replicas are the ones that nodes run. The logs beneath them are a model, which does all that a real log may do to
 //! its users: it is slow, refuses, commits without saying so, and lets a deposed leader believe that it leads.
+//!
+//! The methods here and in `log.rs` are `#[inline]`, so that only programs that simulate compile them and their replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,6 +97,7 @@ pub(super) struct SimulatedCluster {
 }
 
 impl SimulatedCluster {
+    #[inline]
     pub fn new(program: ServiceProgram, partitions: usize, seed: u64) -> Self {
         let logs = || std::iter::repeat_with(SimulatedLog::default).take(partitions).collect();
         let mut world = Self {
@@ -118,49 +121,59 @@ impl SimulatedCluster {
         world
     }
 
+    #[inline]
     pub fn below(&mut self, bound: u64) -> u64 {
         self.random.next_u64() % bound.max(1)
     }
 
+    #[inline]
     fn is_unlucky(&mut self, one_in: u64) -> bool {
         self.injects_faults && self.below(one_in) == 0
     }
 
     /// Returns when a message arrives. A few take longer than any retry.
+    #[inline]
     fn arrival(&mut self) -> Instant {
         let micros_max = if self.is_unlucky(200) { 3_000_000 } else { 1000 };
         self.now + Duration::from_micros(20 + self.below(micros_max))
     }
 
+    #[inline]
     fn at(&mut self, time: Instant, event: SimulationEvent) {
         self.count += 1;
         self.events.insert((time, self.count), event);
     }
 
+    #[inline]
     fn soon(&mut self, event: SimulationEvent) {
         let time = self.arrival();
         self.at(time, event);
     }
 
+    #[inline]
     fn within(&mut self, millis: u64, event: SimulationEvent) {
         let time = self.now + Duration::from_millis(self.below(millis));
         self.at(time, event);
     }
 
+    #[inline]
     pub fn request(&mut self, node: usize, partition: usize, frame: Bytes, to: ReturnAddress) {
         self.soon(SimulationEvent::Request(node, partition, frame, to));
     }
 
     /// Sends a request of an operator, who does not wait for its response.
+    #[inline]
     pub fn order(&mut self, partition: usize, request: ServiceRequest, items: &[u8]) {
         self.request(self.leaders[partition], partition, request.encode(items), ReturnAddress::Nobody);
     }
 
+    #[inline]
     fn is_reachable(&self, node: usize) -> bool {
         !self.nodes[node].replicas.is_empty() && !self.nodes[node].is_cut_off
     }
 
     /// Lets one thing go wrong.
+    #[inline]
     pub fn inject_fault(&mut self) {
         let (node, partition) =
             (self.below(NODES as u64) as usize, self.below(self.logs.len() as u64) as usize);
@@ -185,17 +198,20 @@ impl SimulatedCluster {
         }
     }
 
+    #[inline]
     pub fn crash(&mut self, node: usize) {
         self.look_for_problems();
         self.nodes[node].replicas.clear();
         self.after_loss(node);
     }
 
+    #[inline]
     fn after_loss(&mut self, node: usize) {
         (0..self.logs.len()).for_each(|partition| self.within(300, SimulationEvent::Elect(partition)));
         self.within(1500, SimulationEvent::Heal(node));
     }
 
+    #[inline]
     pub fn heal(&mut self, node: usize) {
         let (count, own) = (self.logs.len(), &mut self.nodes[node]);
         own.is_cut_off = false;
@@ -215,6 +231,7 @@ impl SimulatedCluster {
         (0..count).for_each(|partition| self.soon(SimulationEvent::Elect(partition)));
     }
 
+    #[inline]
     pub fn look_for_problems(&mut self) {
         for hosted in self.nodes.iter().flat_map(|node| &node.replicas) {
             let status = hosted.replica.status();
@@ -228,6 +245,7 @@ impl SimulatedCluster {
     }
 
     /// Handles all events up to `until`, but returns early when the client has a response.
+    #[inline]
     pub fn run(&mut self, until: Instant) {
         while self.responses.is_empty() {
             let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= until) else {
@@ -240,6 +258,7 @@ impl SimulatedCluster {
         }
     }
 
+    #[inline]
     fn handle(&mut self, event: SimulationEvent) {
         match event {
             SimulationEvent::Request(node, _, _, to)
@@ -319,14 +338,17 @@ impl SimulatedCluster {
         }
     }
 
+    #[inline]
     fn done(&mut self, to: ReplicaIncarnation, done: SnapshotJobResult) {
         self.with(to, |replica, cx| replica.on_done(cx.now, done));
     }
 
+    #[inline]
     pub fn tell_all(&mut self, partition: usize) {
         (0..NODES).for_each(|node| self.soon(SimulationEvent::Learn(node, partition)));
     }
 
+    #[inline]
     fn learn(&mut self, node: usize, partition: usize) {
         let others = || (0..NODES).filter(move |other| *other != node);
         let role = ServiceRole {
@@ -354,6 +376,7 @@ impl SimulatedCluster {
         });
     }
 
+    #[inline]
     fn execute(&mut self, from: ReplicaIncarnation, ticket: u32, place: ServiceOpTarget, op: &Op) {
         let ReplicaIncarnation { node, partition, .. } = from;
         let is_refused = self.is_unlucky(100)
@@ -381,12 +404,14 @@ impl SimulatedCluster {
         }
     }
 
+    #[inline]
     fn hosted(&mut self, at: ReplicaIncarnation) -> Option<&mut SimulatedReplica> {
         let node = &mut self.nodes[at.node];
         node.replicas.get_mut(at.partition).filter(|_| node.incarnation == at.incarnation)
     }
 
     /// Gives a replica an input, if it still lives, and carries out what follows.
+    #[inline]
     fn with(
         &mut self,
         at: ReplicaIncarnation,
@@ -413,6 +438,7 @@ impl SimulatedCluster {
         }
     }
 
+    #[inline]
     fn carry_out(&mut self, at: ReplicaIncarnation, output: Output<ReturnAddress>) {
         match output {
             Output::Respond(to, response) => self.soon(SimulationEvent::Response(to, response)),
