@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::group_config::{DEAD_LETTERS_PRINCIPAL, ShareSettings};
 use highwater_metadata::image::{FeatureLevel, Image, Topic};
 use highwater_metadata::request::Request;
@@ -35,7 +36,7 @@ pub struct QueuesGuest {
     limits: &'static QueueLimits,
     queue_sets: Map<PartitionId, Box<HostedQueueSet>>,
     /// The groups of each partition by the latest metadata, until its queue set has them.
-    groups: BTreeMap<PartitionId, BTreeMap<String, QueueSpec>>,
+    groups: Map<PartitionId, BTreeMap<String, QueueSpec>>,
     memory: ShardQueueMemory,
 }
 
@@ -119,7 +120,7 @@ impl QueuesGuest {
         Self {
             limits,
             queue_sets: Map::default(),
-            groups: BTreeMap::new(),
+            groups: Map::default(),
             memory: ShardQueueMemory::default(),
         }
     }
@@ -185,7 +186,7 @@ impl Guest for QueuesGuest {
         let with_ledger = |partition: &PartitionId| {
             Some((*partition, AssignmentGeneration(view.ledger_of(partition.topic)?.id.0)))
         };
-        self.groups.keys().filter_map(with_ledger).collect()
+        self.groups.keys().filter_map(with_ledger).collect_tree()
     }
 
     fn on_partition(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId, event: GuestEvent) {

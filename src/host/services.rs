@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::image::{FeatureLevel, Image, Topic};
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::services::{Access, Purpose, skipped, snapshots_of};
@@ -72,7 +73,7 @@ impl ServicesGuest {
             level: level(cx.view),
         };
         let incarnations =
-            cx.view.nodes.values().filter(|_| leads).map(|of| (of.id, of.incarnation.0)).collect();
+            cx.view.nodes.values().filter(|_| leads).map(|of| (of.id, of.incarnation.0)).collect_tree();
         hosted.step(cx, |replica, context, _| {
             replica.set_role(role);
             replica.set_incarnations(context.now, incarnations);
@@ -103,8 +104,7 @@ fn hosts(cx: &GuestContext<'_>, topic: &Topic, first: u32) -> BTreeMap<NodeId, u
             break;
         }
     }
-    hosts.remove(&cx.node);
-    hosts
+    hosts.into_iter().filter(|(node, _)| *node != cx.node).collect_tree()
 }
 
 fn level(view: &Image) -> PushLevel {

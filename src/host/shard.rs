@@ -150,14 +150,18 @@ impl ShardHost {
         Some(generation)
     }
 
+    /// `kept` is sorted by partition.
     fn revoke_all_but(
         &mut self,
         port: &mut ShardPort<'_>,
         at: usize,
-        kept: &BTreeMap<PartitionId, AssignmentGeneration>,
+        kept: &[(PartitionId, AssignmentGeneration)],
     ) {
-        for (partition, (id, generation)) in self.guests[at].assigned.clone() {
-            if kept.get(&partition) != Some(&generation) {
+        let assigned =
+            Vec::from_iter(self.guests[at].assigned.iter().map(|(partition, of)| (*partition, *of)));
+        for (partition, (id, generation)) in assigned {
+            let found = kept.binary_search_by_key(&partition, |(partition, _)| *partition);
+            if !found.is_ok_and(|found| kept[found].1 == generation) {
                 self.tell(port, id, GuestEvent::Revoked);
                 self.unassign(at, partition);
             }
@@ -172,12 +176,12 @@ impl ShardHost {
         port.outputs.extend(orphans.into_iter().map(|op| HostOutput::Answer(op.reply_to, op.refusal)));
         for at in 0..self.guests.len() {
             let (guest, cx) = self.enter(port, at, None);
-            let mut wanted = guest.wanted(&cx);
-            wanted.retain(|partition, _| cx.is_here(*partition));
+            let wanted = guest.wanted(&cx).into_iter().filter(|(partition, _)| cx.is_here(*partition));
+            let mut wanted = Vec::from_iter(wanted);
             self.revoke_all_but(port, at, &wanted);
             // A partition that is leaving can only be revoked. The other shard brings it up to date.
             if let GuestTransfer::Leaving(handoff, _) = &self.transfer {
-                wanted.remove(&handoff.partition);
+                wanted.retain(|(partition, _)| *partition != handoff.partition);
             }
             for (partition, generation) in wanted {
                 let id =
@@ -343,7 +347,7 @@ impl Host<Arc<Image>, Request, Reply> for ShardHost {
             }
             HostInput::Stop => {
                 self.refuse_held_calls(port);
-                (0..self.guests.len()).for_each(|at| self.revoke_all_but(port, at, &BTreeMap::new()));
+                (0..self.guests.len()).for_each(|at| self.revoke_all_but(port, at, &[]));
             }
         }
         self.go_on_leaving(port);
