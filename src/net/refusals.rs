@@ -2,9 +2,10 @@
 //!
 //! This module is pure: the time is an argument.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
+
+use litemap::LiteMap;
 
 /// Minimum time between two log lines about one address.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -23,8 +24,8 @@ pub enum RefusedAddress {
 
 #[derive(Default)]
 pub struct RefusalLog {
-    by_reason: BTreeMap<&'static str, u64>,
-    quiet: BTreeMap<RefusedAddress, LogSuppression>,
+    by_reason: LiteMap<&'static str, u64>,
+    quiet: LiteMap<RefusedAddress, LogSuppression>,
 }
 
 struct LogSuppression {

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::tls::Tls;
 use highwater_shards::time::LogLimit;
+use litemap::LiteMap;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::task::AbortHandle;
@@ -43,7 +44,7 @@ pub(super) struct InboundConnections {
     next: u64,
     /// The connections that are not authenticated yet, keyed by an id that increases with each new connection.
     pub(super) unproven: BTreeMap<u64, UnauthenticatedConnection>,
-    proven: BTreeMap<u64, AuthenticatedConnection>,
+    proven: LiteMap<u64, AuthenticatedConnection>,
     by_address: BTreeMap<IpAddr, ConnectionCounts>,
 }
 

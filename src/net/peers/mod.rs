@@ -30,12 +30,12 @@ mod tcp;
 mod tests;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_shards::ids::NodeId;
+use litemap::LiteMap;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
 use tokio::net::TcpListener;
@@ -86,15 +86,15 @@ struct PeersInner {
     #[cfg(feature = "quic")]
     quic: std::cell::OnceCell<quic::QuicEndpoint>,
     me: Cell<PeerIdentity>,
-    addresses: RefCell<BTreeMap<NodeId, Endpoint>>,
+    addresses: RefCell<LiteMap<NodeId, Endpoint>>,
     /// The id of each node's data directory, according to the cluster metadata. A node that presents another id is
     /// refused.
-    disks: RefCell<BTreeMap<NodeId, DiskId>>,
+    disks: RefCell<LiteMap<NodeId, DiskId>>,
     /// See [`Peers::doubt_disks`].
     doubts_disks: Cell<bool>,
     /// The outbound RPC links, keyed by peer and priority class. A link that several classes share is stored once,
     /// under the most urgent of them. For example, a link for `Urgent` and `Append` calls is stored under `Urgent`.
-    links: RefCell<BTreeMap<(NodeId, Class), LinkTask>>,
+    links: RefCell<LiteMap<(NodeId, Class), LinkTask>>,
     inbound: RefCell<InboundConnections>,
     streams: RefCell<StreamRegistry>,
     kafka: RefCell<Option<mpsc::Sender<KafkaStream>>>,
@@ -104,7 +104,7 @@ struct PeersInner {
     incoming: mpsc::Sender<Incoming>,
     incoming_bytes: Rc<Cell<usize>>,
     one_offs: Cell<u64>,
-    counters: RefCell<BTreeMap<NodeId, Rc<PeerCounters>>>,
+    counters: RefCell<LiteMap<NodeId, Rc<PeerCounters>>>,
     refusals: RefCell<RefusalLog>,
     random: RefCell<Xoshiro256PlusPlus>,
     started: Instant,

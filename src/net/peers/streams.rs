@@ -11,13 +11,13 @@
 //!
 //! The handover loses no data, because step 1 reads exactly its own fixed-size messages from the socket.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
 use highwater_shards::ids::{NodeId, RegistrationEpoch, ShardId};
 use highwater_shards::reactor::tls::Tls;
+use litemap::LiteMap;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -66,10 +66,10 @@ pub struct Stream {
 
 #[derive(Default)]
 pub(super) struct StreamRegistry {
-    registered: BTreeMap<NodeId, Registration>,
+    registered: LiteMap<NodeId, Registration>,
     sink: Option<StreamSink>,
     /// One semaphore per peer, which limits how many streams are being opened to that peer at once.
-    dials: BTreeMap<NodeId, Rc<Semaphore>>,
+    dials: LiteMap<NodeId, Rc<Semaphore>>,
 }
 
 /// Delivers accepted streams to the local shards.
@@ -89,7 +89,11 @@ impl Peers {
 
     /// Sets the nodes that are registered in the cluster's metadata. Streams to and from any other node are refused.
     pub fn set_registered(&self, nodes: impl Iterator<Item = (NodeId, Registration)>) {
-        self.inner.streams.borrow_mut().registered = nodes.collect();
+        let mut registered = LiteMap::new();
+        for (node, registration) in nodes {
+            registered.insert(node, registration);
+        }
+        self.inner.streams.borrow_mut().registered = registered;
     }
 
     /// Opens a stream from a shard of this node to a shard of another node, within
