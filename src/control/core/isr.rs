@@ -12,8 +12,7 @@ use std::collections::BTreeMap;
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch};
 use highwater_shards::mail::{FromControl, IsrChange, IsrRefusal};
 
-use super::Control;
-use crate::io::Output;
+use super::outbox::Outbox;
 use highwater_metadata::command::{AlterIsr, Command, IsrOfTopic, NewIsr};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Refusal, Why};
@@ -29,7 +28,7 @@ pub(super) struct IsrProposals {
 }
 
 impl IsrProposals {
-    pub(super) fn propose_isr(&mut self, change: IsrChange) {
+    pub fn propose_isr(&mut self, change: IsrChange) {
         let is_newer = |had: &IsrChange| {
             (had.leader_epoch, had.partition_epoch) > (change.leader_epoch, change.partition_epoch)
         };
@@ -38,14 +37,14 @@ impl IsrProposals {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
     /// Returns an `AlterIsr` command with as many pending proposals as fit into `bytes_max`. A proposal with a stale
     /// leader epoch or partition epoch is dropped without a reply. The shard that made it gets the newer state in a
     /// metadata update.
-    pub(super) fn command(
+    pub fn command(
         &mut self,
         node: NodeId,
         epoch: RegistrationEpoch,
@@ -88,37 +87,26 @@ impl IsrProposals {
 
     /// Requeues the proposals in flight after their `AlterIsr` command has failed. Skips any partition that has a newer
     /// pending proposal.
-    pub(super) fn on_failed(&mut self) {
+    pub fn on_failed(&mut self) {
         for change in std::mem::take(&mut self.proposed) {
             self.waiting.entry(change.partition).or_insert(change);
         }
     }
-}
 
-impl Control {
-    pub(super) fn on_isr_altered(&mut self, results: Vec<Result<(), Refusal>>) {
-        let proposed = std::mem::take(&mut self.isr_proposals.proposed);
+    /// Handles the committed results of the proposals in flight.
+    pub fn on_altered(&mut self, results: Vec<Result<(), Refusal>>, image: &Image, out: &mut Outbox) {
+        let proposed = std::mem::take(&mut self.proposed);
         assert_eq!(proposed.len(), results.len(), "one result for each proposal");
         for (change, result) in proposed.into_iter().zip(results) {
             let Err(refusal) = result else { continue };
             tracing::debug!("ISR change of partition {} refused: {refusal}", change.partition);
-            if refusal.why == Why::IneligibleNode {
-                self.refuse_isr(&change, IsrRefusal::Ineligible);
+            if refusal.why == Why::IneligibleNode
+                && let Some(shard) = image.local_shard(change.partition)
+            {
+                let IsrChange { partition, partition_epoch, .. } = change;
+                let refusal = IsrRefusal::Ineligible;
+                out.send(shard, FromControl::IsrRefused { partition, partition_epoch, refusal });
             }
-        }
-    }
-
-    pub(super) fn on_isr_proposals(&mut self, changes: Vec<IsrChange>) {
-        for change in changes {
-            self.isr_proposals.propose_isr(change);
-        }
-    }
-
-    fn refuse_isr(&mut self, change: &IsrChange, refusal: IsrRefusal) {
-        let IsrChange { partition, partition_epoch, .. } = *change;
-        if let Some(shard) = self.image.local_shard(partition) {
-            let message = FromControl::IsrRefused { partition, partition_epoch, refusal };
-            self.outputs.push_back(Output::ToShard { shard, message });
         }
     }
 }

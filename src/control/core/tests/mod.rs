@@ -9,18 +9,20 @@ mod requests;
 mod restarts;
 mod staleness;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use highwater_shards::ids::{LeaderEpoch, PartitionIndex, TopicId};
-use highwater_shards::mail::{Assignment, IsrRefusal, PeerNode};
+use highwater_shards::ids::{ConnId, LeaderEpoch, PartitionId, PartitionIndex, ProducerEpoch, TopicId};
+use highwater_shards::mail::{Assignment, FromControl, IsrRefusal, PeerNode, Token};
 use highwater_shards::repair::ShardCommand;
 use rand_xoshiro::rand_core::RngCore;
 
 use super::*;
-use crate::io::{KeepId, Placements};
-use crate::limits::{DELTAS_MAX, ENTRY_BYTES_MAX, LINGER_TIME_MAX, RETRY_BACKOFF_MAX};
-use highwater_metadata::command::{Command, CreateTopic, Stage};
+use crate::io::{ControlFatal, KeepId, LocalId, Placements};
+use crate::limits::{
+    DELTAS_MAX, ENTRY_BYTES_MAX, LEADER_WAIT, LINGER_TIME_MAX, REQUESTS_MAX, RETRY_BACKOFF_MAX,
+};
+use highwater_metadata::command::{CreateTopic, Stage};
 use highwater_metadata::image::{DiskId, FeatureLevel, Incarnation, RegistrationEpoch};
 use highwater_metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, MorePartitions, NewTopic, NodeChange, TopicRef,
@@ -263,7 +265,7 @@ impl World {
     fn check_shards(&self) {
         let image = self.control.image();
         let defaults = TopicDefaults::default();
-        let mut maker = publish::AssignmentMaker { image, defaults: &defaults, last: None };
+        let mut maker = replicas::assignments::AssignmentMaker::new(image, &defaults);
         let mut owned = BTreeMap::new();
         for (shard, state) in (0..).map(ShardId).zip(&self.shards) {
             for (partition, assignment) in &state.owned {

@@ -3,52 +3,49 @@
 //! A note stays as long as its partition is placed here, because the journals may hold entries of earlier stays. It
 //! stays longer if a shard's checkpoint does not reflect the handoff yet.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use highwater_shards::handoff::{HandoffNote, Position};
-use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::ids::{Map, PartitionId, ShardId};
 
-use super::Control;
 use crate::io::Arrivals;
 
 #[derive(Debug, Default)]
 pub(super) struct ArrivalNotes {
-    all: BTreeMap<PartitionId, HandoffNote>,
+    all: Map<PartitionId, HandoffNote>,
     /// The shards whose checkpoints do not reflect a partition's last handoff yet.
     unstored: BTreeSet<(PartitionId, ShardId)>,
     unwritten: BTreeSet<PartitionId>,
-    writing: BTreeSet<PartitionId>,
+    /// The notes that the write in flight stores.
+    writing: Option<BTreeSet<PartitionId>>,
     /// The shards of the replicas that were taken from this node. One that returns goes to the same shard, which alone
     /// knows whether its folder is still being removed.
-    last: BTreeMap<PartitionId, ShardId>,
-}
-
-impl Control {
-    /// Sets the notes that the node's database has of handoffs.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_arrivals(mut self, arrivals: impl IntoIterator<Item = (PartitionId, HandoffNote)>) -> Self {
-        for (partition, mut arrival) in arrivals {
-            let placed = self.image.local_shard(partition);
-            if arrival.shard.0 >= self.config.shards || placed.is_some_and(|shard| shard != arrival.shard) {
-                self.arrivals.unwritten.insert(partition);
-                continue;
-            }
-            // A shard that is gone writes no checkpoint.
-            arrival.from =
-                arrival.from.map(|from| if from.0 < self.config.shards { from } else { arrival.shard });
-            let shard = arrival.shard;
-            self.arrivals.insert(partition, arrival);
-            self.arrivals.unwritten.remove(&partition);
-            if placed.is_none() {
-                self.arrivals.on_displaced(partition, Some(shard));
-            }
-        }
-        self
-    }
+    last: Map<PartitionId, ShardId>,
 }
 
 impl ArrivalNotes {
+    /// Takes a note from the database of a node that now has this many `shards`. The partition is `placed` there.
+    pub fn restore(
+        &mut self,
+        partition: PartitionId,
+        mut arrival: HandoffNote,
+        placed: Option<ShardId>,
+        shards: u16,
+    ) {
+        let shard = arrival.shard;
+        if shard.0 >= shards || placed.is_some_and(|placed| placed != shard) {
+            self.unwritten.insert(partition);
+            return;
+        }
+        // A shard that is gone writes no checkpoint.
+        arrival.from = arrival.from.map(|from| if from.0 < shards { from } else { shard });
+        self.insert(partition, arrival);
+        self.unwritten.remove(&partition);
+        if placed.is_none() {
+            self.on_displaced(partition, Some(shard));
+        }
+    }
+
     pub fn insert(&mut self, partition: PartitionId, arrival: HandoffNote) {
         let shards = arrival.from.into_iter().flat_map(|from| [from, arrival.shard]);
         self.unstored.extend(shards.map(|shard| (partition, shard)));
@@ -120,14 +117,15 @@ impl ArrivalNotes {
 
     /// Returns what the next write stores. That includes what the last one failed to.
     pub fn begin_write(&mut self) -> Arrivals {
-        self.writing.append(&mut self.unwritten);
-        self.writing.iter().map(|&partition| (partition, self.all.get(&partition).cloned())).collect()
+        assert!(self.writing.is_none(), "one write is under way at a time");
+        let writing = self.writing.insert(std::mem::take(&mut self.unwritten));
+        writing.iter().map(|&partition| (partition, self.all.get(&partition).cloned())).collect()
     }
 
     pub fn end_write(&mut self, is_done: bool) {
-        let mut written = std::mem::take(&mut self.writing);
+        let written = self.writing.take().expect("only a write that began ends");
         if !is_done {
-            self.unwritten.append(&mut written);
+            self.unwritten.extend(written);
         }
     }
 }
