@@ -73,10 +73,17 @@ impl DownloadCache {
         }
     }
 
-    fn on_failed(&mut self, key: &ChunkKey, bytes: u64, now: Instant) {
+    fn end_load(&mut self, key: &ChunkKey, bytes: u64) -> Option<&mut CachedDownload> {
+        assert!(bytes <= self.loading_bytes, "a download ends once");
         self.loading_bytes -= bytes;
-        if let Some(entry) = self.entries.get_mut(key) {
-            (entry.is_loading, entry.has_failed) = (false, true);
+        let entry = self.entries.get_mut(key)?;
+        entry.is_loading = false;
+        Some(entry)
+    }
+
+    fn on_failed(&mut self, key: &ChunkKey, bytes: u64, now: Instant) {
+        if let Some(entry) = self.end_load(key, bytes) {
+            entry.has_failed = true;
         }
         self.touch(key.clone(), false, now);
     }
@@ -89,6 +96,7 @@ impl DownloadCache {
     }
 
     fn insert(&mut self, key: ChunkKey, mut entry: CachedDownload, is_unread: bool, now: Instant) {
+        assert!(!(is_unread && entry.has_failed), "a failure keeps no other download waiting");
         self.uses += 1;
         entry.rank = (is_unread, self.uses);
         self.bytes += entry.bytes;
@@ -101,7 +109,9 @@ impl DownloadCache {
         let entry = self.entries.remove(key)?;
         self.bytes -= entry.bytes;
         self.unread_bytes -= entry.bytes * u64::from(entry.rank.0);
-        self.ranks.remove(&entry.rank);
+        assert!(self.unread_bytes <= self.bytes, "unread bytes are cached bytes");
+        let ranked = self.ranks.remove(&entry.rank);
+        assert!(ranked.is_some(), "each entry has a rank");
         Some(entry)
     }
 
@@ -173,6 +183,7 @@ impl<W: World> Tier<W> {
     fn begin_load(self: &Rc<Self>, name: &Rc<str>, extents: &[Extent]) -> SharedDownload {
         let (cache, key) = (&mut *self.cache.borrow_mut(), (Rc::clone(name), extents[0].at));
         let extents = Vec::from_iter(extents.iter().copied().take_while(|of| !cache.has(name, *of)));
+        assert!(!extents.is_empty(), "what is cached is not downloaded again");
         let (count, end, bytes) =
             (extents.len(), key.1 + bytes_of(&extents), bytes_of(&extents) + ENTRY_BYTES);
         cache.shrink_to(self.settings.cache_bytes.saturating_sub(bytes));
@@ -181,9 +192,7 @@ impl<W: World> Tier<W> {
             let run = tier.download(&own.0, &extents).await?;
             tier.monitor.borrow_mut().status.downloaded_bytes += bytes_of(&extents);
             if run.len() == count {
-                let cache = &mut *tier.cache.borrow_mut();
-                cache.entries.entry(own).and_modify(|entry| entry.is_loading = false);
-                cache.loading_bytes -= bytes;
+                tier.cache.borrow_mut().end_load(&own, bytes);
             }
             Ok(run)
         };

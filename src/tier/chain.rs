@@ -78,6 +78,8 @@ pub(crate) fn chain(
             }
             (None, None) => return spans,
         };
+        assert_eq!(span.base, from, "the spans of a history adjoin");
+        assert!(span.end > from, "each span has offsets");
         from = span.end;
         spans.push(span);
     }

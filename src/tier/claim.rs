@@ -108,6 +108,8 @@ impl<W: World> Tier<W> {
     /// Writes a heartbeat, and the claim if it is lost. `own` is the result of [`Self::own_claim`].
     pub(crate) async fn write_heartbeat(&self, own: &[PrefixClaim]) -> Result<(), Fault> {
         let Some(newest) = own.first() else { return Ok(()) };
+        assert!(own.iter().all(|of| of.cluster == newest.cluster), "only own heartbeats are deleted");
+        assert!(own.is_sorted_by(|a, b| a >= b), "the newest heartbeats are kept");
         let wall_ms =
             self.world.wall_ms().max(newest.heartbeat.map_or(0, |last| last.wall_ms.saturating_add(1)));
         let heartbeat =

@@ -18,7 +18,7 @@ use crate::chain::FIRST_GAP_NUMBER;
 use crate::format::{PAGE, checksum, folder_name, object_name, parse_name, patches_name};
 use crate::manifests::{SavedManifest, folders};
 use crate::monitor::TierActivity;
-use crate::objects::unless_lost;
+use crate::objects::{GENERATIONS, unless_lost};
 use crate::spans::PartitionSpan;
 use crate::{Fault, Listed, REQUEST_TIME_MAX, Tier, World};
 
@@ -144,6 +144,7 @@ impl<W: World> Tier<W> {
     /// Deletes the manifests that are no longer kept, and the garbage that none of the others needs.
     async fn purge(&self, maintenance: &mut BucketMaintenance, manifests: &[Listed]) -> Result<(), Fault> {
         let Some(oldest) = self.oldest_kept(manifests) else { return Ok(()) };
+        assert!(manifests.len() - oldest >= GENERATIONS, "enough manifests outlast the loss of some");
         self.delete_listed(&manifests[..oldest]).await?;
         let (image, now) = (self.world.image(), self.world.now());
         maintenance.deleted.retain(|garbage, _| image.tiers.garbage.contains_key(garbage));

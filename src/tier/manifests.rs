@@ -80,6 +80,7 @@ impl<W: World> Tier<W> {
     /// Writes a manifest, unless `all` has enough copies of the present metadata.
     pub(crate) async fn save(&self, saved: &mut SavedManifest, all: &mut Vec<Listed>) -> Result<(), Fault> {
         let numbers = Vec::from_iter(all.iter().filter_map(|of| manifest_number(&of.name)));
+        assert!(numbers.is_sorted(), "the last manifest has the highest number");
         let (highest, known) =
             (numbers.last().map_or(saved.last, |last| saved.last.max(*last)), self.world.image());
         let is_fresh = self.world.now() < saved.at + self.settings.interval * REFRESH_INTERVALS;

@@ -246,6 +246,7 @@ impl<W: World> Tier<W> {
             suspects.pop_first();
         }
         suspects.entry(place.key()).or_insert((place, Vec::new()));
+        assert!(suspects.len() <= SUSPECTS_MAX, "a new suspect displaces another");
     }
 
     pub(crate) async fn scrub(self: &Rc<Self>) {

@@ -51,6 +51,24 @@ struct UploadJobs {
     paused_until: Option<Instant>,
 }
 
+impl UploadJobs {
+    fn begin(&mut self, job: &UploadJob, objects_max: usize) {
+        let is_busy = |of: &Backlog| self.busy.contains(&of.partition);
+        assert!(!job.partitions.iter().any(is_busy), "one job at a time continues a history");
+        assert!(self.objects + job.objects <= objects_max, "the objects in memory are bounded");
+        self.busy.extend(job.partitions.iter().map(|of| of.partition));
+        self.objects += job.objects;
+    }
+
+    fn end(&mut self, job: &UploadJob) {
+        let is_busy = |of: &Backlog| self.busy.contains(&of.partition);
+        assert!(job.partitions.iter().all(is_busy), "a job keeps its partitions until it ends");
+        job.partitions.iter().for_each(|of| _ = self.busy.remove(&of.partition));
+        self.objects -= job.objects;
+        assert_eq!(self.objects == 0, self.busy.is_empty(), "each job has partitions and objects");
+    }
+}
+
 impl<W: World> Tier<W> {
     pub(crate) async fn upload(self: &Rc<Self>) {
         let (nonces, mut jobs, mut running) =
@@ -67,8 +85,7 @@ impl<W: World> Tier<W> {
             self.watch_backlog(&backlog);
             jobs.backoff_until.retain(|_, until| self.world.now() < *until);
             while let Some(mut job) = self.next_job(&backlog, &mut jobs) {
-                jobs.busy.extend(job.partitions.iter().map(|of| of.partition));
-                jobs.objects += job.objects;
+                jobs.begin(&job, self.settings.uploads_max);
                 let nonces = &nonces;
                 running.push(async move { (self.run_job(&mut job, nonces).await, job) });
             }
@@ -79,11 +96,10 @@ impl<W: World> Tier<W> {
             if running.is_empty() {
                 self.world.sleep(SURVEY_EVERY).await;
             } else if let Some(Some((result, job))) = self.within(SURVEY_EVERY, running.next()).await {
-                job.partitions.iter().for_each(|of| _ = jobs.busy.remove(&of.partition));
+                jobs.end(&job);
                 jobs.backoff_until.extend(
                     job.unread.iter().map(|partition| (*partition, self.world.now() + self.retry_time())),
                 );
-                jobs.objects -= job.objects;
                 jobs.paused_until = result.is_err().then(|| self.world.now() + self.retry_time());
                 self.note(TierActivity::Upload, result.map_err(|fault| format!("uploads fail: {fault}")));
             }
@@ -287,6 +303,7 @@ impl<W: World> Tier<W> {
 
     /// Returns whether the histories reach the ends of all parts. They do not if the controller has aborted the upload.
     async fn commit(&self, topic: TopicId, object: u64, parts: Vec<Part>) -> bool {
+        assert!(!parts.is_empty(), "an empty object is not uploaded");
         while self.world.image().tiers.intents.contains_key(&object)
             && self.world.propose(Change::Commit(object, parts.clone())).await.is_err()
         {
