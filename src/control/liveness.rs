@@ -22,11 +22,11 @@
 //! A node may be fenced while its partition leadership lease is still valid. [`super::lease`] explains why this is
 //! safe.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use highwater_metadata::image::{Image, Incarnation};
 
@@ -118,7 +118,7 @@ impl std::fmt::Display for FencingReason {
 /// controller.
 #[derive(Debug, Default)]
 pub struct Liveness {
-    nodes: BTreeMap<NodeId, NodeLiveness>,
+    nodes: LiteMap<NodeId, NodeLiveness>,
     /// Nodes to fence with the next proposal.
     to_fence: Vec<(NodeId, FencingReason)>,
     /// When this node first knew a leader of the metadata log.
@@ -240,7 +240,7 @@ impl Liveness {
     ///
     /// This clears the cooldowns of all nodes, because the proposal's nodes are not tracked.
     pub fn on_failed(&mut self) {
-        self.nodes.values_mut().for_each(|known| known.not_before = None);
+        self.nodes.iter_mut().for_each(|(_, known)| known.not_before = None);
     }
 
     /// Discards all pending decisions to fence nodes. Call this when the metadata log's leader changes.

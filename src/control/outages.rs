@@ -1,13 +1,16 @@
 //! Works out what the loss of any single node or rack would stop, given the nodes that are up and the replicas that are
 //! in sync now. This module is pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 
 use highwater_metadata::image::Image;
 use highwater_metadata::topic_config::settings;
 use highwater_shards::ids::{NodeId, PartitionIndex};
+use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
+
+use crate::sort;
 
 /// Maximum number of topics that an outage names.
 const TOPICS_MAX: usize = 3;
@@ -37,7 +40,7 @@ pub struct Outage {
 
 /// Returns the outages that would stop something, the worst first. A rack with one node, or with all, is not listed.
 pub fn outages(image: &Image, voters: &BTreeSet<NodeId>) -> Vec<Outage> {
-    let mut domains: BTreeMap<Domain, BTreeSet<NodeId>> = BTreeMap::new();
+    let mut domains: LiteMap<Domain, BTreeSet<NodeId>> = LiteMap::new();
     for node in image.nodes.values() {
         for domain in node.rack.clone().map(Domain::Rack).into_iter().chain([Domain::Node(node.id)]) {
             domains.entry(domain).or_default().insert(node.id);
@@ -46,7 +49,7 @@ pub fn outages(image: &Image, voters: &BTreeSet<NodeId>) -> Vec<Outage> {
     domains.retain(|domain, nodes| {
         matches!(domain, Domain::Node(_)) || (2..image.nodes.len()).contains(&nodes.len())
     });
-    let (mut all, mut of_node) = (Vec::new(), BTreeMap::<NodeId, Vec<usize>>::new());
+    let (mut all, mut of_node) = (Vec::new(), LiteMap::<NodeId, Vec<usize>>::new());
     for (without, nodes) in domains {
         nodes.iter().for_each(|node| of_node.entry(*node).or_default().push(all.len()));
         let left = voters.difference(&nodes).filter(|voter| image.serves(**voter)).count();
@@ -83,7 +86,9 @@ pub fn outages(image: &Image, voters: &BTreeSet<NodeId>) -> Vec<Outage> {
     }
     let mut all: Vec<Outage> = all.into_iter().map(|(outage, _)| outage).collect();
     all.retain(|outage| outage.stops_all || !outage.topics.is_empty());
-    all.sort_by_key(|outage| std::cmp::Reverse((outage.stops_all, outage.offline, outage.under_min_isr)));
+    sort::by_key(&mut all, |outage| {
+        std::cmp::Reverse((outage.stops_all, outage.offline, outage.under_min_isr))
+    });
     all
 }
 

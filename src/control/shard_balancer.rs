@@ -3,12 +3,13 @@
 //! It comes to rest for three reasons. A move must lower the busier of two shards by a margin that noise does not
 //! reach. The imbalance must last for two looks. And a partition that has moved rests, twice as long each time.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use highwater_shards::handoff::Load;
-use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::ids::{Map, PartitionId, ShardId};
 use highwater_shards::time::Instant;
+
+use crate::sort;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A shard that uses less of a core is left alone.
@@ -28,7 +29,7 @@ pub struct ShardBalancer {
     /// Whether the last look found moves too.
     was_uneven: bool,
     /// For each partition that has moved: when its cooldown ends, and how often it has moved.
-    cooldowns: BTreeMap<PartitionId, (Instant, u32)>,
+    cooldowns: Map<PartitionId, (Instant, u32)>,
 }
 
 /// What a shard has reported since the last look.
@@ -38,7 +39,7 @@ struct ShardUsage {
     last: Option<(Instant, Duration)>,
     time: Duration,
     busy: Duration,
-    work: BTreeMap<PartitionId, u64>,
+    work: Map<PartitionId, u64>,
     other: u64,
 }
 
@@ -57,7 +58,7 @@ impl ShardUsage {
         let all = (work.values().sum::<u64>() + other).max(1) as f64;
         let mut partitions: Vec<_> =
             work.into_iter().map(|(id, own)| (id, total * own as f64 / all)).collect();
-        partitions.sort_by(|one, other| other.1.total_cmp(&one.1));
+        sort::by(&mut partitions, |one, other| other.1.total_cmp(&one.1).then(one.0.cmp(&other.0)));
         CpuLoads { total, partitions }
     }
 }
@@ -67,7 +68,7 @@ impl ShardBalancer {
         Self {
             shards: vec![ShardUsage::default(); shards.into()],
             was_uneven: false,
-            cooldowns: BTreeMap::new(),
+            cooldowns: Map::default(),
         }
     }
 
@@ -111,7 +112,7 @@ fn plan(
     let mut totals: Vec<f64> = loads.iter().map(|loads| loads.total).collect();
     let mut shards: Vec<(u16, CpuLoads)> =
         (0..).zip(loads).filter(|(_, loads)| loads.total >= BUSY_MIN).collect();
-    shards.sort_by(|one, other| other.1.total.total_cmp(&one.1.total));
+    sort::by(&mut shards, |one, other| other.1.total.total_cmp(&one.1.total));
     let mut all = Vec::new();
     for (from, CpuLoads { total, partitions }) in shards {
         let (mut after, mut moves) = (totals.clone(), Vec::new());

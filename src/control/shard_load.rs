@@ -10,11 +10,11 @@
 //!
 //! This module runs on the control core, and is pure and deterministic.
 
-use std::collections::BTreeMap;
-
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId};
+use litemap::LiteMap;
 
 use crate::reservations::Reservations;
+use crate::sort;
 use highwater_metadata::image::{Image, PartitionState, Topic};
 
 /// The preferred leader of a partition, or `None` if the metadata does not have the partition.
@@ -28,12 +28,12 @@ const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 pub struct ShardLoad {
     owned: Vec<usize>,
     /// The same counts for the partitions of each preferred leader.
-    by_leader: BTreeMap<PreferredLeader, Vec<usize>>,
+    by_leader: LiteMap<PreferredLeader, Vec<usize>>,
 }
 
 impl ShardLoad {
     fn new(shards: usize) -> Self {
-        Self { owned: vec![0; shards], by_leader: BTreeMap::new() }
+        Self { owned: vec![0; shards], by_leader: LiteMap::new() }
     }
 
     /// Counts the partitions that `image` places on each shard. Ignores shards that no longer exist.
@@ -70,7 +70,7 @@ impl ShardLoad {
         last: impl Fn(PartitionId) -> Option<ShardId>,
     ) -> Vec<(PartitionId, ShardId)> {
         let shards = self.owned.len();
-        let (mut of_topic, mut homeless, mut ranks) = (Self::new(shards), Vec::new(), BTreeMap::new());
+        let (mut of_topic, mut homeless, mut ranks) = (Self::new(shards), Vec::new(), LiteMap::new_vec());
         for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
             let (id, leader) = (topic.partition_id(index), leader_of(state));
             // Each leader's partitions go round the shards, from a start of their own.
@@ -133,7 +133,7 @@ impl ShardLoad {
         (node, shards): (NodeId, u16),
         reservations: &Reservations,
     ) -> Vec<(PartitionId, ShardId)> {
-        let (mut load, mut moves) = (Self::of(image, shards), BTreeMap::new());
+        let (mut load, mut moves) = (Self::of(image, shards), Vec::new());
         for of_leaders in [true, false] {
             let is_chosen =
                 |(id, _): &(PartitionId, ShardId)| (leader_in(image, *id) == Some(node)) == of_leaders;
@@ -155,13 +155,14 @@ impl ShardLoad {
                     if let Some(to) = to.filter(|&to| count(&load, to) + 1 < count(&load, from)) {
                         load.remove(shard_at(from), leader_in(image, id));
                         load.add(shard_at(to), leader_in(image, id));
-                        moves.insert(id, shard_at(to));
+                        moves.push((id, shard_at(to)));
                     }
                     false
                 });
             }
         }
-        moves.into_iter().collect()
+        sort::by_key(&mut moves, |(id, _)| *id);
+        moves
     }
 
     /// Chooses a shard for each of the sorted `partitions`, wherever they were before.
@@ -326,7 +327,7 @@ mod tests {
         new.remove_local_shard(leaving);
         old.local_shards().for_each(|(partition, _)| load.recount(partition, &old, &new));
         assert_eq!(load.owned, [2, 3]);
-        assert_eq!(Vec::from_iter(load.by_leader.into_values()), [[0, 0], [0, 0], [2, 3]]);
+        assert_eq!(Vec::from_iter(load.by_leader.values().cloned()), [[0, 0], [0, 0], [2, 3]]);
     }
 
     #[test]

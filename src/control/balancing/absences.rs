@@ -2,7 +2,6 @@
 //!
 //! This module is pure. Every node keeps these clocks, so that a new controller need not begin to count anew.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use highwater_metadata::image::Image;
@@ -12,7 +11,7 @@ use highwater_shards::time::Instant;
 #[derive(Debug, Default)]
 pub(super) struct Absences {
     /// When each node that is down was first seen so. Drained nodes, and nodes without replicas, are left out.
-    since: BTreeMap<NodeId, Instant>,
+    since: Vec<(NodeId, Instant)>,
     /// Whether they are half of the nodes or more.
     pub is_half_down: bool,
 }
@@ -22,7 +21,8 @@ impl Absences {
         let down =
             image.loads().map(|(id, _)| id).filter(|id| !image.is_active(*id) && !image.is_drained(*id));
         // Nodes return from a cut one by one, so their time counts from its end.
-        let since = |id| self.since.get(&id).copied().filter(|_| !self.is_half_down).unwrap_or(now);
+        let known = |id| self.since.iter().find(|(node, _)| *node == id).map(|(_, since)| *since);
+        let since = |id| known(id).filter(|_| !self.is_half_down).unwrap_or(now);
         self.since = down.map(|id| (id, since(id))).collect();
         let up = image.nodes.values().filter(|node| node.is_active() && node.capabilities.replica).count();
         self.is_half_down = self.since.len() >= up.max(1);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use highwater_metadata::image::Image;
-use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, TopicId};
+use highwater_shards::ids::{LeaderEpoch, Map, NodeId, PartitionId, TopicId};
 use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
@@ -59,10 +59,10 @@ impl ClusterLoads {
 #[derive(Debug, Default)]
 pub(super) struct LoadMeter {
     pub loads: ClusterLoads,
-    counters: BTreeMap<PartitionId, WriteCounter>,
+    counters: Map<PartitionId, WriteCounter>,
     since: Option<Instant>,
     /// How many partitions each topic had then. These are not new, however late their leaders first report.
-    old: BTreeMap<TopicId, usize>,
+    old: Map<TopicId, usize>,
 }
 
 #[derive(Debug)]

@@ -22,14 +22,17 @@ use highwater_metadata::image::{FeatureLevel, Image, PartitionState};
 use highwater_metadata::request::Refusal;
 use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use self::absences::Absences;
 pub use self::config::{BalanceMode, BalancerConfig, DEAD_AFTER_MS, DISK_PERCENT_MAX, MODE};
 use self::loads::LoadMeter;
 pub use self::loads::{ClusterLoads, LoadReport};
 use self::model::{is_whole, target};
+
 pub use self::planner::{BalancePlan, Blocker, Goal, NodeTotals, PlannedMove, plan, plan_with};
 pub use self::status::{BalancerStatus, ShownMove};
+use crate::sort;
 
 /// Unless it is urgent, a plan is carried out once there has been something to do for this many intervals. So nodes
 /// that join one after the other get one plan.
@@ -348,7 +351,7 @@ impl NodeBalancer {
 
     /// Takes the moves off the plan for which their nodes have room now, and drops those that are out of date.
     fn take_next_moves(&mut self, image: &Image) -> Vec<PlannedMove> {
-        let mut busy: BTreeMap<MoveSide, u32> = BTreeMap::new();
+        let mut busy: LiteMap<MoveSide, u32> = LiteMap::new();
         for end in own_moves(image).flat_map(|(.., state)| ends(state, state.adding.iter().copied())) {
             *busy.entry(end).or_default() += 1;
         }
@@ -401,7 +404,7 @@ fn own_moves(image: &Image) -> impl Iterator<Item = (PartitionId, &BalanceMove, 
 /// Returns the replicas that a cancelled move leaves: the old ones, but a new one that is in sync before one that is not.
 fn fallback(state: &PartitionState) -> Vec<NodeId> {
     let mut replicas = state.replicas.clone();
-    replicas.sort_by_key(|node| {
+    sort::by_key(&mut replicas, |node| {
         (!state.isr.contains(node), state.adding.contains(node), state.leader != Some(*node))
     });
     replicas.truncate(state.replicas.len() - state.adding.len());

@@ -1,13 +1,14 @@
 //! The planner's working copy of the cluster: nodes and racks by index, and partitions with their weights. A partition
 //! that is moving counts as having arrived. This module is pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use highwater_metadata::balance::MoveReason;
 use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::queues::is_ledger;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
+use litemap::LiteMap;
 
 use super::loads::ClusterLoads;
 
@@ -81,7 +82,7 @@ impl ClusterModel {
     ) -> Self {
         let disk_limit = f64::from(loads.disk_percent_max) / 100.0;
         let mut model = Self { nodes: Vec::new(), partitions: Vec::new(), racks: Vec::new(), disk_limit };
-        let mut racks = BTreeMap::new();
+        let mut racks = LiteMap::new_vec();
         for info in image.nodes.values() {
             let name = info.rack.as_ref().filter(|_| rack_aware).ok_or(info.id);
             let rack = *racks.entry(name).or_insert(model.racks.len());

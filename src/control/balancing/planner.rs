@@ -12,6 +12,7 @@ use highwater_shards::ids::{NodeId, PartitionId};
 use super::loads::ClusterLoads;
 use super::model::{BYTES, COUNT, ClusterModel, DISK_MARGIN, ModelPartition, TRAFFIC};
 use super::search::{AT_REST, BalancedRole, LocalSearch, SETTLING, Thresholds};
+use crate::sort;
 
 #[derive(Clone, Copy)]
 #[non_exhaustive]
@@ -110,7 +111,9 @@ pub fn plan_with(
     let mut model = ClusterModel::new(image, loads, rack_aware, &gone, can_serve);
     // The small partitions come last, to fill the gaps.
     let mut order: Vec<usize> = (0..model.partitions.len()).collect();
-    order.sort_by(|a, b| model.partitions[*b].weight[BYTES].total_cmp(&model.partitions[*a].weight[BYTES]));
+    sort::by(&mut order, |a, b| {
+        model.partitions[*b].weight[BYTES].total_cmp(&model.partitions[*a].weight[BYTES])
+    });
     let mut planner =
         BalancePlanner { image, loads, goal, search: LocalSearch::new(&mut model, BalancedRole::Replica) };
     let mut plan = BalancePlan::default();
@@ -133,7 +136,7 @@ pub fn plan_with(
     plan.nodes =
         model.nodes.iter().enumerate().map(|(at, node)| (node.id, [before[at], after[at]])).collect();
     plan.moves = model.partitions.iter().filter_map(|partition| move_of(&model, partition)).collect();
-    plan.moves.sort_by_key(|it| !it.reason.is_urgent());
+    sort::by_key(&mut plan.moves, |it| !it.reason.is_urgent());
     plan
 }
 
@@ -171,8 +174,9 @@ fn totals(model: &ClusterModel, replicas: fn(&ModelPartition) -> &Vec<usize>) ->
 fn move_of(model: &ClusterModel, partition: &ModelPartition) -> Option<PlannedMove> {
     let ModelPartition { id, before, replicas, weight, .. } = partition;
     let reason = partition.reason?;
+    let is_within = |some: &[usize], all: &[usize]| some.iter().all(|node| all.contains(node));
     let is_same =
-        before.first() == replicas.first() && BTreeSet::from_iter(before) == BTreeSet::from_iter(replicas);
+        before.first() == replicas.first() && is_within(before, replicas) && is_within(replicas, before);
     let [from, to] = [before, replicas].map(|nodes| nodes.iter().map(|node| model.nodes[*node].id).collect());
     (!is_same).then_some(PlannedMove { partition: *id, from, to, reason, bytes: weight[BYTES] as u64 })
 }
@@ -304,7 +308,7 @@ impl BalancePlanner<'_> {
         let sized =
             self.search.held[from].iter().map(|at| (self.search.model.partitions[*at].weight[BYTES], *at));
         let mut held: Vec<_> = sized.filter(|(bytes, _)| *bytes > 0.0).collect();
-        held.sort_by(|a, b| a.0.total_cmp(&b.0));
+        sort::by(&mut held, |a, b| a.0.total_cmp(&b.0));
         while !held.is_empty() && excess(self.search.model, DISK_MARGIN / 2.0) > 0.0 {
             let model = &*self.search.model;
             // The smallest replica that is enough goes, or else the largest.
@@ -327,7 +331,7 @@ impl BalancePlanner<'_> {
     /// Moves replicas that share a rack to racks that have fewer, from the nodes with the most load first.
     fn spread(&mut self, partition: usize) {
         let mut replicas = self.search.model.partitions[partition].replicas.clone();
-        replicas.sort_by(|a, b| {
+        sort::by(&mut replicas, |a, b| {
             self.search
                 .penalty_for_taking(partition, *b)
                 .total_cmp(&self.search.penalty_for_taking(partition, *a))

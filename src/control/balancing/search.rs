@@ -10,6 +10,7 @@ use highwater_metadata::balance::{Measure, MoveReason};
 
 use super::model::{BYTES, COUNT, ClusterModel, PartitionWeight, TRAFFIC};
 use super::shares;
+use crate::sort;
 
 /// Deviations, as parts of a node's share.
 #[derive(Clone, Copy, Debug)]
@@ -202,7 +203,7 @@ impl<'a> LocalSearch<'a> {
         let gap = |&(from, to): &(usize, usize)| self.deviation(from, measure) - self.deviation(to, measure);
         let pairs = self.members.iter().map(|&other| if gives { (node, other) } else { (other, node) });
         let mut pairs: Vec<_> = pairs.filter(|pair| gap(pair) > 2.0 * self.noise[measure]).collect();
-        pairs.sort_by(|a, b| gap(b).total_cmp(&gap(a)));
+        sort::by(&mut pairs, |a, b| gap(b).total_cmp(&gap(a)));
         let mut tries = self.members.len();
         let best_of_pair = |(from, to): (usize, usize)| {
             let backs: Vec<_> = match exchanges {

@@ -3,16 +3,15 @@
 //! The share is the mean unless racks prevent that: with three racks and three replicas, each rack holds one copy of
 //! everything, however many nodes it has.
 
-use std::collections::BTreeMap;
-
 use super::model::{ClusterModel, PartitionWeight};
+use litemap::LiteMap;
 
 /// The steps of the bisection, which leave an error of a trillionth of the total.
 const STEPS: usize = 40;
 
 /// Returns the share of each node. That of a node which is not open has no meaning.
 pub(super) fn of_replicas(model: &ClusterModel) -> Vec<PartitionWeight> {
-    let mut by_factor: BTreeMap<usize, PartitionWeight> = BTreeMap::new();
+    let mut by_factor: LiteMap<usize, PartitionWeight> = LiteMap::new();
     for partition in &model.partitions {
         let nodes = partition.replicas.iter().map(|node| &model.nodes[*node]);
         let sum =

@@ -5,6 +5,7 @@ use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{BalanceMode, BalancePlan, PlannedMove};
+use crate::sort;
 
 /// Maximum number of topics that a sentence names.
 const TOPICS_MAX: usize = 10;
@@ -69,7 +70,7 @@ impl BalancePlan {
         let named =
             self.blocked.iter().filter_map(|(id, why)| Some((*why, &*image.topic_by_id(id.topic)?.name)));
         let mut named: Vec<_> = named.collect();
-        named.sort_unstable();
+        sort::by(&mut named, Ord::cmp);
         named.dedup();
         let blocked = named.chunk_by(|a, b| a.0 == b.0).map(|same| {
             let mut topics = Vec::from_iter(same.iter().take(TOPICS_MAX).map(|(_, name)| *name)).join(", ");

@@ -12,6 +12,8 @@ use siphasher::sip128::{Hasher128 as _, SipHasher24};
 pub use highwater_metadata::cluster_id::{ClusterId, NotAClusterId};
 use highwater_metadata::image::{DiskId, Endpoint};
 
+use crate::sort;
+
 /// A node that creates a cluster or joins one.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
@@ -32,7 +34,7 @@ impl Founders {
     /// Creates the list of a cluster's initial members, sorted by node id. Returns `None` if two members have the same
     /// node id.
     pub fn new(mut members: Vec<Member>) -> Option<Self> {
-        members.sort_unstable_by_key(|member| member.node);
+        sort::by_key(&mut members, |member| member.node);
         let unique = members.windows(2).all(|pair| pair[0].node != pair[1].node);
         unique.then_some(Self(members))
     }

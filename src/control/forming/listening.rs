@@ -3,14 +3,15 @@
 //! This module is pure. An empty disk looks like a first start, so only a call tells a seed that its cluster exists.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use highwater_metadata::image::Endpoint;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use super::{ClusterId, show};
+use crate::sort;
 
 /// How long a seed listens before it founds a cluster: four times [`CALL_INTERVAL`](super::CALL_INTERVAL).
 #[doc(hidden)]
@@ -33,7 +34,7 @@ pub(super) struct Listening {
     pub listened: Duration,
     last_input: Option<Instant>,
     /// Needs no size limit, because only nodes that know the cluster's secret can call.
-    callers: BTreeMap<NodeId, Caller>,
+    callers: LiteMap<NodeId, Caller>,
 }
 
 impl Listening {
@@ -59,7 +60,7 @@ impl Listening {
     /// Returns the addresses of the latest callers.
     pub fn addresses(&self) -> impl Iterator<Item = &Endpoint> {
         let mut callers = Vec::from_iter(self.callers.values());
-        callers.sort_by_key(|caller| Reverse(caller.called));
+        sort::by_key(&mut callers, |caller| Reverse(caller.called));
         callers.into_iter().filter_map(|caller| caller.at.as_ref()).take(ASKED_MAX)
     }
 

@@ -65,6 +65,8 @@ pub use self::{
 };
 use highwater_metadata::image::Endpoint;
 
+use crate::sort;
+
 // The name that released versions have for this type.
 #[doc(hidden)]
 pub use self::FormationState as Standing;
@@ -364,7 +366,7 @@ impl Forming {
     /// Creates the state machine. The first [`Input::Timeout`] is due immediately.
     pub fn new(config: FormingConfig) -> Self {
         let mut seeds = config.seeds;
-        seeds.sort_unstable_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
+        sort::by(&mut seeds, |a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
         seeds.dedup();
         assert!(seeds.len() <= SEEDS_MAX, "the configuration bounds the seeds");
         Self {

@@ -4,13 +4,13 @@
 //! This module runs on the control core and is pure. It only reports. Two clusters are never merged, because each may
 //! have acknowledged records under the same offsets.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
 
 use super::ClusterId;
@@ -53,7 +53,7 @@ struct Meetings {
 
 /// Needs no size limit, because only nodes that know the cluster's secret are met.
 #[derive(Debug, Default)]
-pub struct OtherClusters(BTreeMap<ClusterId, Meetings>);
+pub struct OtherClusters(LiteMap<ClusterId, Meetings>);
 
 impl OtherClusters {
     /// Notes a handshake with `node` of `cluster`. Returns what to log, if a line is due.

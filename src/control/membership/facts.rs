@@ -8,6 +8,7 @@ use std::time::Duration;
 use highwater_metadata::image::{DiskId, Endpoint, Image};
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use super::{DEAD_AFTER, HEARD_WITHIN, Node};
 use crate::forming::show;
@@ -81,14 +82,14 @@ pub(super) struct LeaderTerm {
     pub term: u64,
     since: Instant,
     /// The disk of each member, and when this leader first saw the member with it.
-    seen: BTreeMap<NodeId, (DiskId, Instant)>,
+    seen: LiteMap<NodeId, (DiskId, Instant)>,
     /// For each silent member, how many looks in a row have found it so.
-    silent_checks: BTreeMap<NodeId, u32>,
+    silent_checks: LiteMap<NodeId, u32>,
 }
 
 impl LeaderTerm {
     pub fn new(term: u64, since: Instant) -> Self {
-        Self { term, since, seen: BTreeMap::new(), silent_checks: BTreeMap::new() }
+        Self { term, since, seen: LiteMap::new(), silent_checks: LiteMap::new() }
     }
 
     /// Returns the members as the leader `me` sees them. `patience` is the minimum election timeout.
@@ -100,7 +101,8 @@ impl LeaderTerm {
     ) -> BTreeMap<NodeId, Node> {
         let MembershipContext { now, log, image } = facts;
         self.seen.retain(|id, (disk, _)| log.members.get(id).is_some_and(|member| member.disk == *disk));
-        let node = |(id, member): (&NodeId, &LogMember)| {
+        let mut nodes = BTreeMap::new();
+        for (id, member) in &log.members {
             let (_, seen) = *self.seen.entry(*id).or_insert((member.disk, now));
             let led = log.predecessor.filter(|(node, _)| node == id && seen == self.since);
             let unheard = estimate_silence(now.since(seen), led.map(|(_, silent)| silent), patience);
@@ -120,9 +122,9 @@ impl LeaderTerm {
                 behind,
                 silent,
             };
-            (*id, node)
-        };
-        log.members.iter().map(node).collect()
+            nodes.insert(*id, node);
+        }
+        nodes
     }
 
     /// Logs each outage of a member once, and its end too.

@@ -28,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
+use litemap::LiteMap;
 
 #[doc(hidden)]
 pub use self::{
@@ -156,7 +157,7 @@ impl View {
 
     /// Whether three voters survive the loss of any rack, and five do not.
     fn needs_three_voters(&self) -> bool {
-        let mut racks: BTreeMap<Result<&String, NodeId>, usize> = BTreeMap::new();
+        let mut racks: LiteMap<Result<&String, NodeId>, usize> = LiteMap::new();
         for (id, node) in self.staying().filter(|(_, node)| node.is_alive()) {
             *racks.entry(node.rack.as_ref().ok_or(*id)).or_default() += 1;
         }

@@ -4,13 +4,14 @@
 //! This module runs on the control core and is pure. It changes the members one step at a time. It stores nothing, so a
 //! new leader knows of no request until the operator repeats it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use highwater_metadata::declarations::VOTERS;
 use highwater_metadata::request::{NodeChange, Refusal, Why};
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use super::action::Action;
 use super::change::{Change, MembershipChangeError, MembershipChangeResult};
@@ -83,10 +84,10 @@ pub struct MembershipManager {
     step: Option<Ticket>,
     has_handed_over: bool,
     /// The sets of voters that are wanted next, and since when.
-    wanted: BTreeMap<BTreeSet<NodeId>, Instant>,
+    wanted: LiteMap<BTreeSet<NodeId>, Instant>,
     /// The nodes that are to leave the Raft group. The metadata already says so.
     leaving: BTreeSet<NodeId>,
-    pending: BTreeMap<Ticket, PendingMembershipChange>,
+    pending: LiteMap<Ticket, PendingMembershipChange>,
     ticket_last: u64,
     outputs: VecDeque<Output>,
 }
@@ -101,9 +102,9 @@ impl MembershipManager {
             leader_term: None,
             step: None,
             has_handed_over: false,
-            wanted: BTreeMap::new(),
+            wanted: LiteMap::new(),
             leaving: BTreeSet::new(),
-            pending: BTreeMap::new(),
+            pending: LiteMap::new(),
             ticket_last: 0,
             outputs: VecDeque::new(),
         }
@@ -241,14 +242,20 @@ impl MembershipManager {
             action.into_iter().for_each(|action| self.act_once_quorum_responds(facts, action));
         }
         // The controller moves the replicas off a node that is not listed, so one that is being replaced stays listed.
-        let mut silent: BTreeMap<NodeId, Duration> = self.replaced().map(|node| (node, DEAD_AFTER)).collect();
+        let mut silent = LiteMap::new_vec();
+        for node in self.replaced() {
+            silent.insert(node, DEAD_AFTER);
+        }
         // A node can register while its replacement takes it out of the group. Nothing else would fence it.
         let unfenced =
             facts.image.nodes.values().filter(|info| !info.fenced && !view.nodes.contains_key(&info.id));
-        silent.extend(unfenced.map(|info| (info.id, DEAD_AFTER)));
-        silent.extend(view.nodes.iter().map(|(node, seen)| (*node, seen.silent)));
-        let heard =
-            LastContactReport { patience: self.election_timeout, silent: silent.into_iter().collect() };
+        for info in unfenced {
+            silent.insert(info.id, DEAD_AFTER);
+        }
+        for (node, seen) in &view.nodes {
+            silent.insert(*node, seen.silent);
+        }
+        let heard = LastContactReport { patience: self.election_timeout, silent: silent.into_tuple_vec() };
         self.outputs.push_back(Output::Heard(heard));
     }
 

@@ -8,6 +8,7 @@ use rand_xoshiro::rand_core::RngCore;
 
 use super::*;
 use crate::limits::PARTITIONS_PER_REQUEST_MAX;
+use crate::sort;
 use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
 use highwater_metadata::command::{CreatePartitions, CreateTopic};
 use highwater_metadata::image::{NodeInfo, Topic};
@@ -157,7 +158,7 @@ impl PlacementInput {
         }
         let mut absent: Vec<_> =
             all().filter(|node| node.takes_replicas_when_up() && !node.is_active()).map(view).collect();
-        absent.sort_by_key(|node| load.of(node.id).replicas);
+        sort::by_key(&mut absent, |node| load.of(node.id).replicas);
         Self { nodes: nodes.collect(), load, absent }
     }
 

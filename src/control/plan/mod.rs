@@ -23,6 +23,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 pub(super) use self::create::PlacementInput;
 use super::limits::{ITEMS_MAX, REQUEST_TIMEOUT, STEP_BYTES_MAX, STEP_PARTITIONS_MAX};
+use crate::sort;
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::balance::BalanceChange;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, SetTopicConfig, Stage, replica_set};
@@ -497,17 +498,15 @@ impl<T> CommandPacker<T> {
 
 /// A check that refuses duplicate items in a request, and items beyond [`ITEMS_MAX`].
 struct DuplicateCheck<'a, K> {
-    seen: BTreeMap<&'a K, u32>,
+    sorted: Vec<&'a K>,
     taken: usize,
 }
 
 impl<'a, K: Ord> DuplicateCheck<'a, K> {
     fn new(keys: impl Iterator<Item = &'a K>) -> Self {
-        let mut seen = BTreeMap::new();
-        for key in keys {
-            *seen.entry(key).or_default() += 1;
-        }
-        Self { seen, taken: 0 }
+        let mut sorted = Vec::from_iter(keys);
+        sort::by(&mut sorted, Ord::cmp);
+        Self { sorted, taken: 0 }
     }
 
     fn check(&mut self, key: &'a K, words: &str) -> Result<(), Refusal> {
@@ -516,7 +515,8 @@ impl<'a, K: Ord> DuplicateCheck<'a, K> {
             let words = format!("more than {ITEMS_MAX} items in one request: split it");
             return Err(Refusal::new(Why::LimitReached, words));
         }
-        if self.seen[key] > 1 {
+        let first = self.sorted.partition_point(|other| *other < key);
+        if self.sorted.get(first + 1) == Some(&key) {
             return Err(Refusal::new(Why::InvalidRequest, format!("{words} is in the request twice")));
         }
         Ok(())
