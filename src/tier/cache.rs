@@ -12,6 +12,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, Shared};
 use highwater_metadata::tiers::Extent;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use crate::format::checksum;
 use crate::{Fault, Tier, World};
@@ -28,7 +29,7 @@ pub(crate) const RUN_BYTES_MAX: u64 = 4 << 20;
 /// An object, and a position in it.
 type ChunkKey = (Rc<str>, u64);
 /// The chunks of one request by position, without those that are damaged.
-type DownloadedChunks = Rc<BTreeMap<u64, Bytes>>;
+type DownloadedChunks = Rc<LiteMap<u64, Bytes>>;
 type SharedDownload = Shared<LocalBoxFuture<'static, Result<DownloadedChunks, Fault>>>;
 /// Whether an entry is unread, and the number of its last use. The lowest is evicted first.
 type EvictionRank = (bool, u64);
@@ -224,7 +225,7 @@ impl<W: World> Tier<W> {
 
     /// Downloads adjoining extents past the cache.
     pub(crate) async fn download(&self, name: &str, extents: &[Extent]) -> Result<DownloadedChunks, Fault> {
-        let (first, mut run) = (extents[0].at, BTreeMap::new());
+        let (first, mut run) = (extents[0].at, LiteMap::new_vec());
         // The second attempt tells damage on the way from damage in the bucket.
         for _ in 0..2 {
             let all = self.world.get(name, Some(first..first + bytes_of(extents))).await?;

@@ -3,11 +3,12 @@
 //! Objects hold only stable records, so two spans with the same offsets agree unless an election was unclean.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use highwater_metadata::tiers::{Extent, Span};
-use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex};
+use highwater_shards::ids::{LeaderEpoch, Map, Offset, PartitionIndex};
+
+use crate::sort;
 
 /// No upload gets an object number from here on.
 pub(crate) const FIRST_GAP_NUMBER: u64 = 1 << 63;
@@ -46,15 +47,15 @@ pub(crate) fn chain(
     mut candidates: Vec<Span>,
 ) -> Vec<Span> {
     // Records of an older epoch after those of a newer one were truncated.
-    candidates.sort_by_key(|span| (span.end, Reverse(span.epochs.1)));
+    sort::by_key(&mut candidates, |span| (span.end, Reverse(span.epochs.1)));
     let mut newest = epoch;
     candidates.retain(|span| {
         newest = newest.max(span.epochs.1);
         span.base < span.end && span.epochs.1 == newest
     });
-    candidates.sort_by_key(|span| Reverse(span.base));
+    sort::by_key(&mut candidates, |span| Reverse(span.base));
     // How far spans that adjoin exactly lead from each offset.
-    let mut reach: BTreeMap<Offset, Offset> = BTreeMap::new();
+    let mut reach: Map<Offset, Offset> = Map::default();
     for span in &candidates {
         let far = reach.get(&span.end).copied().unwrap_or(span.end);
         reach.entry(span.base).and_modify(|known| *known = far.max(*known)).or_insert(far);

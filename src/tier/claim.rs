@@ -4,7 +4,6 @@
 //! restore takes over with the next. Two new clusters that claim at once write no name in common, and at least one of
 //! them sees the other and withdraws. The owner's heartbeats repeat its claim, so that no single object holds it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use highwater_metadata::envelope;
@@ -13,6 +12,7 @@ use highwater_metadata::image::Image;
 use crate::format::{CLUSTERS, SIGN, TOPICS};
 use crate::monitor::TierActivity;
 use crate::objects::{GENERATIONS, inventories};
+use crate::sort;
 use crate::{Fault, Tier, World};
 
 const OWNERS: &str = "owners";
@@ -93,7 +93,7 @@ impl<W: World> Tier<W> {
     pub(crate) async fn claims(&self) -> Result<Vec<PrefixClaim>, Fault> {
         let listed = self.world.list(OWNERS).await?;
         let mut claims = Vec::from_iter(listed.iter().filter_map(|(name, _)| PrefixClaim::parse(name)));
-        claims.sort_unstable_by(|a, b| b.cmp(a));
+        sort::by(&mut claims, |a, b| b.cmp(a));
         Ok(claims)
     }
 
@@ -201,15 +201,18 @@ impl<W: World> Tier<W> {
     /// Returns the clusters that have manifests or offsets here, the latest owner first.
     pub(crate) async fn lineage(&self, claims: &[PrefixClaim]) -> Result<Vec<String>, Fault> {
         let (listed, mut all) = (self.world.list(CLUSTERS).await?, Vec::new());
-        for cluster in BTreeSet::from_iter(listed.iter().filter_map(|(name, _)| name.split('/').nth(1))) {
+        let mut clusters = Vec::from_iter(listed.iter().filter_map(|(name, _)| name.split('/').nth(1)));
+        sort::by(&mut clusters, Ord::cmp);
+        clusters.dedup();
+        for cluster in clusters {
             // A restore raises the object numbers, so they give the order even where claims are lost.
             let manifest = self.newest_manifest(&self.manifests(cluster).await?, &mut Vec::new()).await?;
             let rank = claims.iter().find(|claim| claim.cluster == cluster).map(PrefixClaim::rank);
             all.push((manifest.map(|(image, _)| image.tiers.object_next), rank, cluster.to_owned()));
         }
-        all.sort_unstable();
+        sort::by(&mut all, Ord::cmp);
         if all.iter().all(|(_, rank, _)| rank.is_some()) {
-            all.sort_by_key(|(_, rank, _)| *rank);
+            sort::by_key(&mut all, |(_, rank, _)| *rank);
         }
         Ok(all.into_iter().rev().map(|(.., cluster)| cluster).collect())
     }

@@ -22,6 +22,7 @@ mod reader;
 mod repair;
 mod restore;
 mod scrub;
+mod sort;
 mod spans;
 #[cfg(test)]
 mod tests;

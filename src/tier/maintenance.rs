@@ -181,7 +181,9 @@ impl<W: World> Tier<W> {
                 .filter(|(_, object)| *object < FIRST_GAP_NUMBER)
                 .map(|(folder, object)| object_name(*folder, *object)),
         );
-        for folder in BTreeSet::from_iter(objects.iter().map(|(folder, _)| *folder)) {
+        let mut patched = Vec::from_iter(objects.iter().map(|(folder, _)| *folder));
+        patched.dedup();
+        for folder in patched {
             let patches = self.world.list(&patches_name(folder)).await?.into_iter().map(|(name, _)| name);
             names.extend(
                 patches.filter(|name| {

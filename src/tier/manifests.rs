@@ -15,6 +15,7 @@ use highwater_shards::time::Instant;
 
 use crate::format::{cluster_folder, manifest_name, manifest_number};
 use crate::objects::{GENERATIONS, REFRESH_INTERVALS};
+use crate::sort;
 use crate::{Fault, Listed, Tier, World};
 
 /// The last metadata that this node has saved.
@@ -37,7 +38,7 @@ impl<W: World> Tier<W> {
     pub(crate) async fn manifests(&self, cluster: &str) -> Result<Vec<Listed>, Fault> {
         let mut all = self.world.list_dated(&cluster_folder(cluster), None).await?;
         all.retain(|of| manifest_number(&of.name).is_some());
-        all.sort_by_key(|of| manifest_number(&of.name));
+        sort::by_key(&mut all, |of| manifest_number(&of.name));
         Ok(all)
     }
 

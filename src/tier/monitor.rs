@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use highwater_metadata::topic_config::is_copied;
-use highwater_shards::ids::{Offset, PartitionId};
+use highwater_shards::ids::{Map, Offset, PartitionId};
 use highwater_shards::mail::tier::Backlog;
 use highwater_shards::time::{Instant, LogLimit};
+use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
 
 use crate::spans::{PartitionSpan, PartitionSpanKey};
@@ -58,10 +59,10 @@ pub(crate) struct TierMonitor {
     pub status: Status,
     /// The spans that could not be read, with their holes once they are checked.
     pub suspects: BTreeMap<PartitionSpanKey, (PartitionSpan, Vec<Hole>)>,
-    problems: BTreeMap<TierActivity, (Instant, String)>,
-    limits: BTreeMap<TierActivity, LogLimit>,
+    problems: LiteMap<TierActivity, (Instant, String)>,
+    limits: LiteMap<TierActivity, LogLimit>,
     /// Since when the records before an offset wait.
-    waiting: BTreeMap<PartitionId, (Instant, Offset)>,
+    waiting: Map<PartitionId, (Instant, Offset)>,
     /// The backlog at two earlier times.
     samples: Option<[(Instant, u64); 2]>,
 }

@@ -4,8 +4,6 @@
 //! bucket with its metadata before it writes anything. Apart from that, object numbers leap to the clock with each start
 //! of a node, so that none is used again even where its object is deleted or still on its way.
 
-use std::collections::BTreeSet;
-
 use futures_util::future::try_join_all;
 use highwater_metadata::tiers::{Change, Folder, Tiers};
 use highwater_shards::ids::ProducerId;
@@ -25,7 +23,7 @@ const LISTINGS_MAX: usize = 16;
 pub(crate) struct UploadProgress {
     object_next: u64,
     /// The uploads that were open then, if a manifest says.
-    intents: Option<BTreeSet<u64>>,
+    intents: Option<Vec<u64>>,
 }
 
 impl UploadProgress {

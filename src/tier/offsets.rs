@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 
 use highwater_metadata::envelope;
+use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
 
 use crate::format::{self, OFFSETS, cluster_folder, offsets_number};
 use crate::monitor::TierActivity;
 use crate::objects::{GENERATIONS, REFRESH_INTERVALS};
+use crate::sort;
 use crate::{Fault, Listed, Tier, World};
 
 /// After so many intervals without a group, the node asks whether it is deleted.
@@ -103,7 +105,7 @@ impl<W: World> Tier<W> {
         // Absence proves nothing: a node that has lost the others coordinates no group at all.
         let mut absent =
             Vec::from_iter(groups.iter_mut().filter(|(_, group)| group.absent > ABSENT_INTERVALS));
-        absent.sort_by_key(|(_, group)| std::cmp::Reverse(group.absent));
+        sort::by_key(&mut absent, |(_, group)| std::cmp::Reverse(group.absent));
         let (mut deleted, until) = (Vec::new(), self.world.now() + self.retry_time());
         for (name, group) in
             absent.into_iter().take(DELETION_CHECKS_MAX).take_while(|_| self.world.now() < until)
@@ -118,11 +120,11 @@ impl<W: World> Tier<W> {
     }
 
     /// Returns the generations of each node, oldest first.
-    async fn generations(&self, cluster: &str) -> Result<BTreeMap<String, Vec<Listed>>, Fault> {
+    async fn generations(&self, cluster: &str) -> Result<LiteMap<String, Vec<Listed>>, Fault> {
         let (mut listed, mut nodes) =
-            (self.world.list_dated(&cluster_folder(cluster), None).await?, BTreeMap::<_, Vec<_>>::new());
+            (self.world.list_dated(&cluster_folder(cluster), None).await?, LiteMap::<_, Vec<_>>::new());
         // An older release writes one object without a number, also after a downgrade.
-        listed.sort_by_key(|of| {
+        sort::by_key(&mut listed, |of| {
             offsets_number(&of.name).map(|(_, at)| if at == 0 { of.modified_ms } else { at })
         });
         for of in listed {
@@ -157,14 +159,14 @@ impl<W: World> Tier<W> {
         lost: &mut Vec<String>,
     ) -> Result<Option<(Offsets, i64)>, Fault> {
         let (mut all, mut saved_ms) = (Vec::new(), None);
-        for mut generations in self.generations(cluster).await?.into_values() {
+        for (_, mut generations) in self.generations(cluster).await? {
             generations.retain(|of| of.modified_ms <= until_ms);
             if let Some((groups, at_ms)) = self.newest_groups(&generations, lost).await? {
                 all.extend(groups);
                 saved_ms = saved_ms.max(Some(at_ms));
             }
         }
-        all.sort_by_key(|(_, group)| group.changed_ms);
+        sort::by_key(&mut all, |(_, group)| group.changed_ms);
         Ok(saved_ms
             .map(|at_ms| (all.into_iter().map(|(name, group)| (name, group.offsets)).collect(), at_ms)))
     }

@@ -18,6 +18,7 @@ use crate::cache::{IDLE_TIME, RUN_BYTES_MAX, bytes_of, run_of};
 use crate::format::{INDEX, SpanIndex, batches};
 use crate::monitor::TierActivity;
 use crate::repair::cause;
+use crate::sort;
 use crate::spans::{PartitionSpan, SpanSource, SpanWalk};
 use crate::{Fault, Tier, World};
 
@@ -229,7 +230,7 @@ impl<W: World> Tier<W> {
         let among =
             index.aborted.iter().filter(|&&(_, first, last)| is_committed && from < last && first < end);
         let mut aborted = Vec::from_iter(among.map(|&(producer, first, _)| Aborted { first, producer }));
-        aborted.sort_unstable();
+        sort::by(&mut aborted, Ord::cmp);
         // A reader who takes little, like the admin page, may want no more.
         if end >= index.chunks[first].end || size >= COPIED_BYTES_MAX {
             let tier = Rc::clone(self);

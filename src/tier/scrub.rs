@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::monitor::TierActivity;
 use crate::objects::{is_listed, unless_lost};
+use crate::sort;
 use crate::spans::{PartitionSpan, SpanWalk};
 use crate::{Fault, Tier, World};
 
@@ -119,7 +120,7 @@ impl<W: World> Tier<W> {
                 && scope.topic.as_ref().is_none_or(|name| **name == *topic.name)
                 && scope.partition.is_none_or(|index| (index as usize) < topic.partitions.len())
         }));
-        topics.sort_by_key(|topic| &topic.name);
+        sort::by(&mut topics, |a, b| a.name.cmp(&b.name));
         if let (Some(name), []) = (&scope.topic, &topics[..]) {
             return Err(Fault::Other(format!(
                 "topic '{name}' does not exist, is not tiered, or has no such partition"

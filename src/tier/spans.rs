@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use crate::chain::{chain, gap, is_gap};
 use crate::format::{self, PAGE, object_name, patch_folder};
 use crate::objects::unless_lost;
+use crate::sort;
 use crate::{Fault, Tier, World};
 
 /// How long the patches of a span are remembered, and a page that was rebuilt.
@@ -147,7 +148,7 @@ impl<W: World> Tier<W> {
             all.extend(parts.map(|part| SpanSource { name: listed.name.as_str().into(), span: part.span }));
         }
         // Records come before the filler that has given them up.
-        all.sort_by_key(|patch| patch.span.newest_ms == i64::MIN);
+        sort::by_key(&mut all, |patch| patch.span.newest_ms == i64::MIN);
         Ok(all)
     }
 

@@ -15,13 +15,14 @@ use futures_util::stream::FuturesUnordered;
 use highwater_metadata::image::Image;
 use highwater_metadata::tiers::{Change, Folder, Garbage, ITEMS_MAX, Intent, Part};
 use highwater_metadata::topic_config::is_copied;
-use highwater_shards::ids::{Offset, PartitionId, ProducerId, TopicId};
+use highwater_shards::ids::{Map, Offset, PartitionId, ProducerId, TopicId};
 use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
 
 use crate::format::{ObjectLabel, ObjectWriter, object_name};
 use crate::monitor::TierActivity;
+use crate::sort;
 use crate::{Fault, Tier, World};
 
 const SURVEY_EVERY: Duration = Duration::from_millis(250);
@@ -44,7 +45,7 @@ struct UploadJob {
 struct UploadJobs {
     busy: BTreeSet<PartitionId>,
     /// Until when the partitions are left out that could not be read, so that they hold up no others.
-    backoff_until: BTreeMap<PartitionId, Instant>,
+    backoff_until: Map<PartitionId, Instant>,
     objects: usize,
     next_partial_upload_at: Instant,
     /// No job begins before this time after a fault, and then only one.
@@ -72,7 +73,7 @@ impl UploadJobs {
 impl<W: World> Tier<W> {
     pub(crate) async fn upload(self: &Rc<Self>) {
         let (nonces, mut jobs, mut running) =
-            (RefCell::new(BTreeSet::new()), UploadJobs::default(), FuturesUnordered::new());
+            (RefCell::new(Vec::new()), UploadJobs::default(), FuturesUnordered::new());
         let (mut surveyed, mut abandoned_at) = (false, Instant::ZERO);
         loop {
             let is_used = !self.world.image().tiers.shelves.is_empty();
@@ -108,7 +109,7 @@ impl<W: World> Tier<W> {
 
     /// Gives up the uploads that this node has forgotten, and histories that the local log no longer continues because
     /// nothing is copied.
-    fn abandon_stale(self: &Rc<Self>, backlog: &[Backlog], nonces: &BTreeSet<u64>) {
+    fn abandon_stale(self: &Rc<Self>, backlog: &[Backlog], nonces: &[u64]) {
         let image = self.world.image();
         let strays = image
             .tiers
@@ -155,7 +156,7 @@ impl<W: World> Tier<W> {
             }
         }
         let due = topics.into_iter().filter_map(|(topic, mut waiting)| {
-            waiting.sort_by_key(|(since, of)| (of.bytes < full, *since, of.partition));
+            sort::by_key(&mut waiting, |(since, of)| (of.bytes < full, *since, of.partition));
             waiting.truncate(if waiting[0].1.bytes >= full { 1 } else { ITEMS_MAX / 2 });
             let (since, is_full) =
                 (waiting[0].0, waiting.iter().map(|(_, of)| of.bytes).sum::<u64>() >= full);
@@ -181,7 +182,7 @@ impl<W: World> Tier<W> {
         })
     }
 
-    async fn run_job(&self, job: &mut UploadJob, nonces: &RefCell<BTreeSet<u64>>) -> Result<(), Fault> {
+    async fn run_job(&self, job: &mut UploadJob, nonces: &RefCell<Vec<u64>>) -> Result<(), Fault> {
         if !self.has_skipped.get() {
             self.skip_numbers(0, ProducerId(0)).await?;
             self.has_skipped.set(true);
@@ -238,7 +239,7 @@ impl<W: World> Tier<W> {
                 (Err(fault), Ok(_)) => has_no_gap = Err(fault),
                 _ => {}
             }
-            nonces.borrow_mut().remove(&nonce);
+            nonces.borrow_mut().retain(|other| *other != nonce);
         }
         has_no_gap.map(drop)
     }

@@ -1,6 +1,6 @@
 //! Finds the histories of a restore: those of the manifest, completed with the objects that were uploaded after it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -8,12 +8,13 @@ use futures_util::future::try_join_all;
 use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::tiers::{Folder, Garbage, Span, TieredTopic};
 use highwater_metadata::topic_config::{REMOTE, is_tiered};
-use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
+use highwater_shards::ids::{LeaderEpoch, Map, NodeId, Offset, PartitionIndex, TopicId};
 
 use super::{REQUESTS_MAX, Restore, TopicRestore};
 use crate::chain::{FIRST_GAP_NUMBER, chain, gap, is_gap};
 use crate::format::{ObjectLabel, TOPICS, folder_name, object_name};
 use crate::objects::{FolderInventory, inventories, is_listed};
+use crate::sort;
 use crate::spans::PartitionSpan;
 use crate::{Fault, Hole, Tier, World};
 
@@ -28,7 +29,7 @@ const CHECKS_MAX: usize = 8;
 struct UploadsAfterManifest {
     spans: BTreeMap<PartitionIndex, Vec<Span>>,
     /// How far the histories are known to be deleted.
-    starts: BTreeMap<PartitionIndex, Offset>,
+    starts: Map<PartitionIndex, Offset>,
     label: Option<ObjectLabel>,
 }
 
@@ -41,7 +42,7 @@ impl<W: World> Tier<W> {
         ids.keys().for_each(|folder| _ = folders.entry(*folder).or_default());
         // Of two topics with one name, the later gets it.
         let mut folders = Vec::from_iter(folders);
-        folders.sort_by_key(|(_, inventory)| std::cmp::Reverse(last_object(inventory)));
+        sort::by_key(&mut folders, |(_, inventory)| std::cmp::Reverse(last_object(inventory)));
         for (folder, inventory) in folders {
             plan.object_next = plan.object_next.max(last_object(&inventory) + 1);
             let written = inventory.values().filter_map(|entry| Some(entry.original.as_ref()?.modified_ms));
@@ -96,7 +97,7 @@ impl<W: World> Tier<W> {
             });
             plan.image.put_topic(topic);
         }
-        plan.topics.sort_by(|a, b| a.name.cmp(&b.name));
+        sort::by(&mut plan.topics, |a, b| a.name.cmp(&b.name));
         Ok(())
     }
 
@@ -172,7 +173,7 @@ impl<W: World> Tier<W> {
                 ahead.extend(spans.into_iter().map(|span| PartitionSpan { span, ..*page }));
             }
         }
-        unlisted.sort_by_key(PartitionSpan::key);
+        sort::by_key(&mut unlisted, PartitionSpan::key);
         for some in unlisted.chunks(CHECKS_MAX) {
             let checks = some
                 .iter()
@@ -221,7 +222,7 @@ fn roll_forward(
     tiered_topic: &mut TieredTopic,
     UploadsAfterManifest { spans, starts, .. }: UploadsAfterManifest,
 ) {
-    let (mut added, mut sharers) = (BTreeSet::new(), BTreeMap::<u64, u32>::new());
+    let (mut added, mut sharers) = (Vec::new(), Map::<u64, u32>::default());
     for (index, candidates) in spans {
         let history = Arc::make_mut(tiered_topic.histories.entry(index).or_default());
         // Without a label, nothing tells a lost first object from one that retention has deleted.
@@ -238,7 +239,7 @@ fn roll_forward(
                 history.spans.push(span);
             }
         }
-        added.insert(index);
+        added.push(index);
     }
     for index in added {
         for span in &mut Arc::make_mut(&mut tiered_topic.histories[&index]).spans {
