@@ -1,11 +1,12 @@
 //! The client connections of a shard. This module runs each connection's protocol session, executes the actions that
 //! the session requests, and applies backpressure to clients that do not read their responses.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use litemap::LiteMap;
 
 use super::affinity::ShardAffinity;
 use super::handoffs::relayed;
@@ -25,7 +26,7 @@ pub(super) struct ClientConnections<F: Front> {
     pub by_id: Map<ConnId, ClientConnection<F>>,
     /// Total number of response bytes not yet sent, over all clients.
     unsent_bytes: usize,
-    closed: BTreeMap<CloseReason, u64>,
+    closed: LiteMap<CloseReason, u64>,
     /// Whether the shard has received enough cluster metadata to serve clients.
     pub is_ready: bool,
     /// `(deadline, connection)` for each client that connected before the shard was ready, in arrival order.
@@ -78,7 +79,7 @@ impl<F: Front> Default for ClientConnections<F> {
         Self {
             by_id: Map::default(),
             unsent_bytes: 0,
-            closed: BTreeMap::new(),
+            closed: LiteMap::new(),
             is_ready: false,
             early: VecDeque::new(),
             acts: Vec::new(),

@@ -348,7 +348,7 @@ impl<F: Front> Shard<F> {
     #[must_use]
     pub fn with_budgets(mut self, budgets: &Budgets) -> Self {
         self.replicas.storage.share(budgets);
-        self.replication.catch_up_pacer = budgets.catch_up.clone();
+        self.replication.share_catch_up_pacer(budgets.catch_up.clone());
         self
     }
 
@@ -372,6 +372,11 @@ impl<F: Front> Shard<F> {
     #[must_use]
     pub fn with_histories(self, histories: Histories<F::View>) -> Self {
         Self { histories, ..self }
+    }
+
+    fn set_now(&mut self, now: Instant) {
+        self.replicas.now = now;
+        self.replication.set_now(now);
     }
 
     fn set_view(&mut self, view: F::View) {
@@ -661,7 +666,7 @@ impl<F: Front> Machine for Shard<F> {
     }
 
     fn on_duplex(&mut self, now: Instant, conn: ConnId, event: DuplexEvent) {
-        (self.replicas.now, self.replication.now) = (now, now);
+        self.set_now(now);
         self.notify_duplex(conn, event);
     }
 
@@ -675,7 +680,7 @@ impl<F: Front> Machine for Shard<F> {
 
     fn handle(&mut self, now: Instant, input: Input<F>) {
         assert!(now >= self.replicas.now, "time does not go back");
-        (self.replicas.now, self.replication.now) = (now, now);
+        self.set_now(now);
         match input {
             Input::Timeout => self.on_timeout(now),
             Input::Control(message) => self.on_control(message),
@@ -701,7 +706,7 @@ impl<F: Front> Machine for Shard<F> {
             }
             // Peers come before the disk, so that records travel to followers while the journal is written.
             self.replication.work(&mut self.replicas);
-            if let Some(out) = self.replication.outputs.pop_front() {
+            if let Some(out) = self.replication.poll_output() {
                 return Some(out.into());
             }
             if let Some(op) = self.replicas.poll_disk() {
@@ -749,7 +754,7 @@ impl<F: Front> Machine for Shard<F> {
     }
 
     fn receive(&mut self, now: Instant, conn: ConnId, moving_client: MovingClient, is_crowded: bool) {
-        (self.replicas.now, self.replication.now) = (now, now);
+        self.set_now(now);
         self.unpack(conn, moving_client, is_crowded);
     }
 

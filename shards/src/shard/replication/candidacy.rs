@@ -8,19 +8,24 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::core::ReplicationCore;
+use super::held_subscription::HeldSubscription;
+use super::leading::Leading;
 use super::log_lines::LogLineKind;
+use super::tail_copy::TailCopy;
+use super::timer::ReplicationTimer;
 use super::veto::{PendingVeto, VETO_WAIT};
-use super::{ReplicationTimer, ShardReplication};
-use crate::ids::{ConnId, Map, NodeId, Offset, PartitionId, RegistrationEpoch};
+use crate::ids::{ConnId, Map, NodeId, Offset, PartitionId};
 use crate::log::Slot;
-use crate::mail::Assignment;
+use crate::mail::{Assignment, EpochEnd};
 use crate::marks::{self, RareBranch};
+use crate::partition::Partition;
 use crate::partition::election::{self, CandidateWait, ElectionReplica, ElectionVerdict};
 use crate::partition::trust::{ReplicaTrust, TrustTransition};
 use crate::quorum::Quorum;
 use crate::repair::{ElectionParams, Handover, HandoverReason, Veto};
 use crate::shard::replicas::Replicas;
-use crate::stream::{Handle, Refusal, ReplicaLogInfo, Subscribe};
+use crate::stream::{Handle, RangeResponse, Refusal, ReplicaLogInfo, Subscribe};
 use crate::time::Instant;
 
 /// The time after which a request to pass the lead on is repeated.
@@ -32,61 +37,51 @@ pub(super) const RESIGN_AFTER: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Candidacies {
     /// The election parameters for the assignments that are about to arrive.
-    pub elected: Map<PartitionId, ElectionParams>,
-    pub quorums: Map<PartitionId, Quorum>,
-    pub vetoes: Map<PartitionId, Veto>,
+    elected: Map<PartitionId, ElectionParams>,
+    quorums: Map<PartitionId, Quorum>,
+    vetoes: Map<PartitionId, Veto>,
     /// The assignments that name this node as leader, of candidates and of leaders that compare.
-    pub leads: Map<Slot, Assignment>,
-    pub all: BTreeMap<Slot, LeaderCandidate>,
+    leads: Map<Slot, Assignment>,
+    /// The candidates. Each has its assignment in `leads`.
+    all: BTreeMap<Slot, LeaderCandidate>,
 }
 
 #[derive(Debug)]
-pub(super) struct LeaderCandidate {
+struct LeaderCandidate {
     elr: Vec<NodeId>,
-    pub answers: Vec<HeldSubscription>,
+    /// At most one for each node.
+    answers: Vec<HeldSubscription>,
     overdue_at: Instant,
     accepts_loss: bool,
     /// Whether its log is the best, so that it leads once it is repaired.
-    pub is_best: bool,
+    is_best: bool,
     /// The request to pass the lead on. It may be granted as long as the partition epoch lasts, so until then the
     /// candidate does not lead.
     handover: Option<Handover>,
-    pub tail: TailCopy,
+    tail: TailCopy,
     pending_veto: Option<PendingVeto>,
 }
 
-/// A candidate's progress in copying the end of a better log.
-#[derive(Debug, Default)]
-pub(super) struct TailCopy {
-    /// The time from which the lead is passed on, if the better replica can take it.
-    pub gives_up_at: Option<Instant>,
-    /// The subscription that was asked for records and has not answered.
-    pub asked: Option<(ConnId, Handle)>,
-    /// The time until which an answer is awaited, or until which nothing is asked after a failure.
-    pub waits_until: Instant,
+/// What a candidate makes of the answers so far.
+#[must_use]
+pub(super) enum Decision {
+    /// It waits for answers or records, or for the lead to be passed on.
+    Pending,
+    /// No replica can lead without a loss.
+    Stuck,
+    /// Its log is the best of these, of which it is the first. [`Candidacies::win`] comes next.
+    Best(Vec<ElectionReplica>),
 }
 
-/// A subscription that waits for the candidate's decision.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct HeldSubscription {
-    pub node: NodeId,
-    registration: RegistrationEpoch,
-    pub conn: ConnId,
-    pub asked: Subscribe,
-    pub log_info: Option<ReplicaLogInfo>,
-}
-
-impl HeldSubscription {
-    /// Returns the replica's position. An older release names only its last record.
-    fn position(&self) -> ReplicaLogInfo {
-        let Subscribe { offset: log_end, last_epoch, .. } = self.asked;
-        self.log_info.unwrap_or(ReplicaLogInfo {
-            joined: last_epoch,
-            last_epoch,
-            log_end,
-            ..ReplicaLogInfo::default()
-        })
-    }
+/// What becomes of a candidate whose log is the best.
+#[must_use]
+pub(super) enum Victory {
+    /// The other logs show that it is beyond repair, so it has to decide again.
+    Revoked,
+    /// It has yet to read its producers and transactions.
+    AwaitsRepair,
+    /// It is to take its role, and then to answer the subscriptions that it has held.
+    Leads(Box<Assignment>, Vec<HeldSubscription>),
 }
 
 impl LeaderCandidate {
@@ -105,9 +100,74 @@ impl LeaderCandidate {
 }
 
 impl Candidacies {
+    pub fn announce_elections(&mut self, all: Vec<ElectionParams>) {
+        self.elected = all.into_iter().map(|elected| (elected.partition, elected)).collect();
+    }
+
+    pub fn announce_quorums(&mut self, all: Vec<(PartitionId, Quorum)>) {
+        self.quorums = all.into_iter().collect();
+    }
+
+    pub fn announce_vetoes(&mut self, all: Vec<(PartitionId, Veto)>) {
+        self.vetoes = all.into_iter().collect();
+    }
+
+    /// Gives a replica the quorum and the veto that go with its new assignment.
+    pub fn apply_announced(&mut self, id: PartitionId, partition: &mut Partition) {
+        partition.quorum = self.quorums.remove(&id);
+        partition.veto = self.vetoes.remove(&id);
+    }
+
+    pub fn forget_announced(&mut self) {
+        self.elected.clear();
+        self.quorums.clear();
+        self.vetoes.clear();
+    }
+
+    pub fn slots(&self) -> Vec<Slot> {
+        self.all.keys().copied().collect()
+    }
+
+    pub fn is_candidate(&self, slot: Slot) -> bool {
+        self.all.contains_key(&slot)
+    }
+
+    /// Whether the replica is a candidate that leads once it is repaired.
+    pub fn is_best(&self, slot: Slot) -> bool {
+        self.all.get(&slot).is_some_and(|candidate| candidate.is_best)
+    }
+
+    pub fn is_handing_over(&self, slot: Slot) -> bool {
+        self.all.get(&slot).is_some_and(|candidate| candidate.handover.is_some())
+    }
+
+    pub fn answers(&self, slot: Slot) -> &[HeldSubscription] {
+        self.all.get(&slot).map_or(&[], |candidate| &candidate.answers)
+    }
+
+    /// Returns the candidate that the subscription `from` has answered.
+    pub fn answered_by(&self, from: (ConnId, Handle)) -> Option<Slot> {
+        let (&slot, _) =
+            self.all.iter().find(|(_, of)| of.answers.iter().any(|answer| answer.id() == from))?;
+        Some(slot)
+    }
+
+    /// Returns the assignment that names this node as leader.
+    pub fn assignment(&self, slot: Slot) -> Option<&Assignment> {
+        self.leads.get(&slot)
+    }
+
+    pub fn attach(&mut self, slot: Slot, assignment: Option<Assignment>) {
+        self.leads.extend(assignment.map(|assignment| (slot, assignment)));
+    }
+
+    pub fn detach(&mut self, slot: Slot) {
+        self.leads.remove(&slot);
+    }
+
     pub fn unsubscribe(&mut self, conn: ConnId, handle: Handle) {
         for candidate in self.all.values_mut() {
-            candidate.answers.retain(|answer| (answer.conn, answer.asked.handle) != (conn, handle));
+            candidate.answers.retain(|answer| answer.id() != (conn, handle));
         }
     }
 
@@ -118,15 +178,16 @@ impl Candidacies {
             .into_iter()
             .flat_map(|a| a.replicas.iter().copied().filter(|node| Some(*node) != a.leader))
     }
-}
 
-impl ShardReplication {
-    /// Returns whether `assignment` makes the replica a candidate, or leaves it one.
-    pub(super) fn update_candidacy(
+    /// Returns whether `assignment` makes the replica a candidate, or leaves it one. With `awaits_history` it has won in
+    /// that leader epoch already, and only waits to continue the bucket's history.
+    pub fn update(
         &mut self,
+        core: &mut ReplicationCore,
         replicas: &mut Replicas,
         slot: Slot,
         assignment: &Assignment,
+        awaits_history: bool,
     ) -> bool {
         let partition = &replicas.partitions[slot];
         let (node, leads) = (partition.node(), partition.leads() == Some(assignment.leader_epoch));
@@ -141,7 +202,7 @@ impl ShardReplication {
                 .is_some_and(|quorum| quorum.answers_needed(assignment.isr.len()) > 1);
         let pending_veto = match partition.veto {
             Some(Veto::Raised(by)) if !leads && partition.trust != ReplicaTrust::LossAccepted => {
-                Some(PendingVeto { by, added_from: partition.epoch_start() })
+                Some(PendingVeto::new(by, partition))
             }
             _ => None,
         };
@@ -151,157 +212,168 @@ impl ShardReplication {
         {
             replicas.change_trust(slot, TrustTransition::InSync);
         }
-        let before = self.candidacies.leads.get(&slot).map(|before| before.leader_epoch);
+        let before = self.leads.get(&slot).map(|before| before.leader_epoch);
         if !is_elected || before != Some(assignment.leader_epoch) {
-            self.end_candidacy(replicas, slot);
+            self.end(core, replicas, slot);
         }
-        if !is_elected || self.peers.is_empty() {
+        if !is_elected || !core.peers.compare_logs() {
             return false;
         }
         let (own, partition) = (replicas.log_info(slot), &replicas.partitions[slot]);
         // A lead is passed on by a command that all nodes must know.
-        let can_compare = partition.compares && self.peers.values().all(|peer| peer.repairs);
+        let can_compare = partition.compares && core.peers.all_support_handover();
         let is_doubted = !leads && (own.is_suspect || (can_compare && !own.is_proven));
-        // It has won already, and may only wait to continue the bucket's history.
-        let has_won = partition.veto == Some(Veto::Upheld)
-            || self
-                .awaiting_history
-                .get(&slot)
-                .is_some_and(|won| won.leader_epoch == assignment.leader_epoch);
+        let has_won = partition.veto == Some(Veto::Upheld) || awaits_history;
         let begins = (!leads && own.lacks_producer_state)
             || (!has_won && (must_ask || is_doubted || pending_veto.is_some()));
-        if begins && !self.candidacies.all.contains_key(&slot) {
-            self.begin_candidacy(slot, assignment.partition, pending_veto);
+        if begins && !self.all.contains_key(&slot) {
+            self.begin(core.now, slot, assignment.partition, pending_veto);
         }
-        let candidate = self.candidacies.all.get_mut(&slot);
-        let update_candidacy = candidate.is_some();
+        let candidate = self.all.get_mut(&slot);
+        let is_candidate = candidate.is_some();
         if let Some(candidate) = candidate {
             candidate.handover.take_if(|handover| handover.partition_epoch < assignment.partition_epoch);
         }
-        if update_candidacy || assignment.replicas.len() > 1 {
-            self.candidacies.leads.insert(slot, assignment.clone());
+        if is_candidate || assignment.replicas.len() > 1 {
+            self.leads.insert(slot, assignment.clone());
         } else {
-            self.candidacies.leads.remove(&slot);
+            self.leads.remove(&slot);
         }
-        update_candidacy
+        is_candidate
     }
 
-    fn begin_candidacy(&mut self, slot: Slot, partition: PartitionId, pending_veto: Option<PendingVeto>) {
+    fn begin(&mut self, now: Instant, slot: Slot, partition: PartitionId, pending_veto: Option<PendingVeto>) {
         marks::reach(RareBranch::CandidateStands);
-        let elected = self.candidacies.elected.remove(&partition);
+        let elected = self.elected.remove(&partition);
         let (elr, wait) = elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
         let wait = if pending_veto.is_some() { VETO_WAIT } else { wait };
-        self.candidacies
-            .all
-            .insert(slot, LeaderCandidate { pending_veto, ..LeaderCandidate::new(elr, self.now + wait) });
+        self.stand(slot, LeaderCandidate { pending_veto, ..LeaderCandidate::new(elr, now + wait) });
+    }
+
+    fn stand(&mut self, slot: Slot, candidate: LeaderCandidate) {
+        let before = self.all.insert(slot, candidate);
+        assert!(before.is_none(), "a candidate would drop the subscriptions that it holds");
     }
 
     /// Forgets that the replica was elected.
-    pub(super) fn end_candidacy(&mut self, replicas: &mut Replicas, slot: Slot) {
-        self.candidacies.leads.remove(&slot);
+    pub fn end(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) {
+        self.leads.remove(&slot);
         replicas.partitions.get_mut(slot).into_iter().for_each(|p| p.repairability.is_unrepairable = false);
-        self.timers.cancel(ReplicationTimer::Candidate(slot));
-        for answer in self.candidacies.all.remove(&slot).into_iter().flat_map(|candidate| candidate.answers) {
-            self.refuse(answer.conn, answer.asked.handle, Refusal::NotLeader);
+        core.timers.cancel(ReplicationTimer::Candidate(slot));
+        for answer in self.all.remove(&slot).into_iter().flat_map(|candidate| candidate.answers) {
+            core.refuse(answer.conn, answer.asked.handle, Refusal::NotLeader);
         }
     }
 
-    /// Takes a subscription as the answer to a candidate. Returns `false` if it is for a leader to handle.
-    pub(super) fn try_take_candidate_answer(
-        &mut self,
-        replicas: &mut Replicas,
+    /// Returns a subscription as an answer, if it comes from another replica in the epoch in which this one is elected.
+    pub fn as_answer(
+        &self,
+        core: &ReplicationCore,
         slot: Slot,
         conn: ConnId,
         asked: &Subscribe,
         log_info: Option<ReplicaLogInfo>,
-    ) -> bool {
-        let (Some(assignment), Some(stream)) = (self.candidacies.leads.get(&slot), self.streams.get(&conn))
-        else {
-            return false;
-        };
+    ) -> Option<HeldSubscription> {
+        let (assignment, peer) = (self.leads.get(&slot)?, core.streams.peer(conn)?);
         let answer =
-            HeldSubscription { node: stream.node, registration: stream.epoch, conn, asked: *asked, log_info };
-        if asked.leader_epoch != assignment.leader_epoch
-            || !self.candidacies.others(slot).any(|node| node == answer.node)
-        {
-            return false;
+            HeldSubscription { node: peer.node, registration: peer.epoch, conn, asked: *asked, log_info };
+        (asked.leader_epoch == assignment.leader_epoch && self.others(slot).any(|node| node == peer.node))
+            .then_some(answer)
+    }
+
+    /// Rather than have committed records truncated, a leader that has added none steps back (rule R37). Returns its
+    /// assignment if `answer` makes it a candidate again. The caller then ends its role.
+    pub fn step_back(
+        &mut self,
+        core: &ReplicationCore,
+        replicas: &Replicas,
+        slot: Slot,
+        answer: &HeldSubscription,
+    ) -> Option<Assignment> {
+        let is_better = answer.log_info.is_some_and(|other| {
+            other.log_start < other.log_end && election::lacks_committed(&replicas.log_info(slot), &other)
+        });
+        let has_added = replicas.partitions[slot].epoch_start() < Some(replicas.partitions[slot].log_end());
+        if !is_better || has_added || !core.peers.may_be_successor(answer.node) {
+            return None;
         }
-        if !self.candidacies.all.contains_key(&slot) {
-            // Rather than have committed records truncated, a leader that has added none steps back (rule R37).
-            let is_better = log_info.is_some_and(|other| {
-                other.log_start < other.log_end && election::lacks_committed(&replicas.log_info(slot), &other)
-            });
-            let has_added =
-                replicas.partitions[slot].epoch_start() < Some(replicas.partitions[slot].log_end());
-            if !is_better || has_added || !self.may_be_successor(answer.node) {
-                return false;
-            }
-            marks::reach(RareBranch::LeaderStepsBack);
-            let offline = Assignment { leader: None, ..assignment.clone() };
-            self.take_role(replicas, slot, &offline);
-            self.candidacies.all.insert(slot, LeaderCandidate::new(Vec::new(), self.now));
-        }
-        let answers = &mut self.candidacies.all.get_mut(&slot).expect("it stands").answers;
+        marks::reach(RareBranch::LeaderStepsBack);
+        self.stand(slot, LeaderCandidate::new(Vec::new(), core.now));
+        Some(self.leads[&slot].clone())
+    }
+
+    /// Keeps a subscription waiting, in the place of an earlier one of its node.
+    pub fn hold(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &Replicas,
+        slot: Slot,
+        answer: HeldSubscription,
+    ) {
+        let answers = &mut self.all.get_mut(&slot).expect("it stands").answers;
         let earlier = answers.extract_if(.., |earlier| earlier.node == answer.node).next();
+        assert!(answers.iter().all(|other| other.node != answer.node), "a node has one answer");
         answers.push(answer);
-        earlier
-            .into_iter()
-            .for_each(|earlier| self.displace(replicas, (earlier.conn, earlier.asked.handle), conn));
-        self.decide(replicas, slot);
-        true
+        earlier.into_iter().for_each(|earlier| core.displace(replicas, earlier.id(), answer.conn));
     }
 
-    pub(super) fn may_be_successor(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.may_lead)
-            && self.peers.values().all(|peer| peer.repairs)
+    /// Returns the candidate that waits for records from the subscription `source`, and that subscription.
+    fn copier_of(&mut self, source: (ConnId, Handle)) -> Option<(Slot, &mut TailCopy, HeldSubscription)> {
+        let (&slot, candidate) =
+            self.all.iter_mut().find(|(_, candidate)| candidate.tail.has_asked(source))?;
+        let answer = candidate.answers.iter().find(|answer| answer.id() == source)?;
+        Some((slot, &mut candidate.tail, *answer))
     }
 
-    pub(super) fn decide_all(&mut self, replicas: &mut Replicas) {
-        for slot in self.candidacies.all.keys().copied().collect::<Vec<_>>() {
-            self.decide(replicas, slot);
-        }
+    /// Passes batches to the candidate that has asked `source` for them. Returns that candidate, if there is one.
+    pub fn on_tail(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &mut Replicas,
+        source: (ConnId, Handle),
+        supply: &RangeResponse,
+    ) -> Option<Slot> {
+        let (slot, tail, from) = self.copier_of(source)?;
+        tail.on_tail(core, replicas, slot, from, supply);
+        Some(slot)
+    }
+
+    /// Like [`Self::on_tail`], for the answer that the logs diverge.
+    pub fn on_tail_diverges(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &mut Replicas,
+        source: (ConnId, Handle),
+        known: EpochEnd,
+    ) -> Option<Slot> {
+        let (slot, tail, _) = self.copier_of(source)?;
+        tail.on_tail_diverges(core, replicas, slot, known);
+        Some(slot)
     }
 
     /// Lets a candidate go on with the replicas that have answered.
-    pub(super) fn end_candidate_wait(&mut self, replicas: &mut Replicas, slot: Slot) {
-        if let Some(candidate) = self.candidacies.all.get_mut(&slot) {
+    pub fn accept_loss(&mut self, slot: Slot) {
+        if let Some(candidate) = self.all.get_mut(&slot) {
             candidate.accepts_loss = true;
-            self.decide(replicas, slot);
         }
     }
 
-    /// Lets a candidate whose repair has failed give way to a whole replica. Returns whether it does.
-    pub(super) fn try_yield_leadership(
-        &mut self,
-        replicas: &mut Replicas,
-        slot: Slot,
-        has_no_source: bool,
-    ) -> bool {
-        if self
-            .candidacies
-            .all
-            .get(&slot)
-            .is_none_or(|candidate| !has_no_source && self.now < candidate.overdue_at)
-        {
-            return false;
-        }
-        marks::reach(RareBranch::CandidateGivesWay);
-        replicas.partitions[slot].repairability.is_beyond_repair = true;
-        self.decide(replicas, slot);
-        self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.handover.is_some())
+    /// Whether the replica is a candidate that should give way to a whole replica, now that a repair has failed.
+    pub fn should_give_way(&self, now: Instant, slot: Slot, has_no_source: bool) -> bool {
+        self.all.get(&slot).is_some_and(|candidate| has_no_source || candidate.overdue_at <= now)
     }
 
-    fn voters(&self, replicas: &Replicas, slot: Slot) -> Vec<ElectionReplica> {
-        let (assignment, candidate) = (&self.candidacies.leads[&slot], &self.candidacies.all[&slot]);
+    fn voters(&self, core: &ReplicationCore, replicas: &Replicas, slot: Slot) -> Vec<ElectionReplica> {
+        let (assignment, candidate) = (&self.leads[&slot], &self.all[&slot]);
         let node = replicas.partitions[slot].node();
         let elr = replicas.partitions[slot].quorum.as_ref().map_or(&candidate.elr, |quorum| &quorum.elr);
         let log_info = Some(replicas.log_info(slot));
         let own = ElectionReplica { node, is_eligible: true, is_running: true, may_lead: true, log_info };
-        let others = self.candidacies.others(slot).map(|node| ElectionReplica {
+        let others = self.others(slot).map(|node| ElectionReplica {
             node,
             is_eligible: assignment.isr.contains(&node) || elr.contains(&node),
-            is_running: self.is_running(node),
-            may_lead: self.may_be_successor(node),
+            is_running: core.peers.is_running(node),
+            may_lead: core.peers.may_be_successor(node),
             log_info: candidate
                 .answers
                 .iter()
@@ -321,7 +393,7 @@ impl ShardReplication {
         let Some(quorum) = &replicas.partitions[slot].quorum else {
             return election::decide(voters, candidate_wait);
         };
-        let needed = quorum.answers_needed(self.candidacies.leads[&slot].isr.len());
+        let needed = quorum.answers_needed(self.leads[&slot].isr.len());
         match election::decide_by_quorum(voters, needed, candidate_wait) {
             ElectionVerdict::Wait if quorum.allows_loss && candidate_wait == CandidateWait::Overdue => {
                 election::decide(voters, candidate_wait)
@@ -330,92 +402,104 @@ impl ShardReplication {
         }
     }
 
-    /// Lets a candidate lead or pass the lead on, if it has heard enough.
-    pub(super) fn decide(&mut self, replicas: &mut Replicas, slot: Slot) {
-        let Some(candidate) = self.candidacies.all.get_mut(&slot).filter(|_| !replicas.is_stopping) else {
-            return;
+    /// Weighs a candidate's answers. If it has heard enough of a better log, it copies that or passes the lead on.
+    pub fn decide(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) -> Decision {
+        let Some(candidate) = self.all.get_mut(&slot).filter(|_| !replicas.is_stopping) else {
+            return Decision::Pending;
         };
         // A node whose stream has ended may have restarted with another log.
-        candidate
-            .answers
-            .retain(|answer| self.streams.get(&answer.conn).is_some_and(|stream| !stream.closing));
+        candidate.answers.retain(|answer| core.streams.open_peer(answer.conn).is_some());
         if let Some(handover) = candidate.handover {
-            return self.hand_over(slot, handover);
+            hand_over(core, slot, handover);
+            return Decision::Pending;
         }
         let candidate_wait = match candidate.accepts_loss {
             true => CandidateWait::Ended,
-            false if self.now >= candidate.overdue_at => CandidateWait::Overdue,
+            false if core.now >= candidate.overdue_at => CandidateWait::Overdue,
             false => CandidateWait::Waiting,
         };
         if candidate_wait == CandidateWait::Waiting {
-            self.timers.set(ReplicationTimer::Candidate(slot), candidate.overdue_at);
+            core.timers.set(ReplicationTimer::Candidate(slot), candidate.overdue_at);
         }
         let pending_veto = candidate.pending_veto;
-        let voters = self.voters(replicas, slot);
+        let mut voters = self.voters(core, replicas, slot);
         if let Some(pending_veto) = pending_veto {
-            if candidate_wait == CandidateWait::Waiting && !self.has_answers_for_veto(slot, pending_veto) {
-                return;
+            let answers = self.answers(slot);
+            if candidate_wait == CandidateWait::Waiting
+                && !pending_veto.is_answered(&core.peers, self.others(slot), answers)
+            {
+                return Decision::Pending;
             }
-            let upholder = self.veto_successor(replicas, slot, pending_veto);
-            let answers = &self.candidacies.all[&slot].answers;
-            if let Some(&answer) = answers.iter().find(|answer| Some(answer.node) == upholder) {
+            if let Some(answer) = pending_veto.successor(&core.peers, &replicas.partitions[slot], answers) {
                 marks::reach(RareBranch::VetoUpheld);
-                return self.pass_lead(replicas, slot, answer, HandoverReason::VetoUpheld);
+                self.pass_lead(core, replicas, slot, answer, HandoverReason::VetoUpheld);
+                return Decision::Pending;
             }
             marks::reach(RareBranch::VetoOverruled);
             // What the other history has deleted or compacted says nothing about this one.
-            if pending_veto.added_from.is_some() {
-                return self.win_candidacy(replicas, slot, &voters[..1]);
+            if pending_veto.has_led() {
+                voters.truncate(1);
+                return Decision::Best(voters);
             }
         }
         let verdict = self.verdict(replicas, slot, &voters, candidate_wait);
         tracing::debug!("{}: {verdict:?} of {voters:?}", replicas.named(replicas.partitions[slot].id));
-        let candidate = self.candidacies.all.get_mut(&slot).expect("it was just found");
+        let candidate = self.all.get_mut(&slot).expect("it was just found");
         candidate.is_best = verdict == ElectionVerdict::Best(voters[0].node);
         match verdict {
-            ElectionVerdict::Wait => {}
-            ElectionVerdict::Stuck => self.on_unrepairable(replicas, slot),
-            ElectionVerdict::Best(_) if candidate.is_best => self.win_candidacy(replicas, slot, &voters),
+            ElectionVerdict::Wait => Decision::Pending,
+            ElectionVerdict::Stuck => Decision::Stuck,
+            ElectionVerdict::Best(_) if candidate.is_best => Decision::Best(voters),
             ElectionVerdict::Best(node) => {
                 let answer =
                     *candidate.answers.iter().find(|answer| answer.node == node).expect("it has answered");
                 let copies =
                     replicas.partitions[slot].quorum.is_some() && candidate_wait != CandidateWait::Ended;
-                if copies && self.copy_tail(replicas, slot, answer) {
-                    return;
+                if copies && candidate.tail.ask(core, replicas, slot, &mut candidate.answers, answer) {
+                    return Decision::Pending;
                 }
                 // Otherwise a successor that is suspect too would wait for the operator again.
                 if candidate_wait == CandidateWait::Ended {
                     replicas.change_trust(slot, TrustTransition::LossAcceptedOnHandover);
                 }
                 marks::reach(RareBranch::CandidatePassesLead);
-                self.pass_lead(replicas, slot, answer, HandoverReason::Successor);
+                self.pass_lead(core, replicas, slot, answer, HandoverReason::Successor);
+                Decision::Pending
             }
         }
     }
 
-    fn pass_lead(&mut self, replicas: &Replicas, slot: Slot, to: HeldSubscription, reason: HandoverReason) {
-        let Assignment { partition, leader_epoch, partition_epoch, .. } = self.candidacies.leads[&slot];
+    fn pass_lead(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &Replicas,
+        slot: Slot,
+        to: HeldSubscription,
+        reason: HandoverReason,
+    ) {
+        let Assignment { partition, leader_epoch, partition_epoch, .. } = self.leads[&slot];
         let request = Handover::new(partition, (leader_epoch, partition_epoch), (to.node, to.registration));
         let handover = Handover { reason, ..request };
-        self.candidacies.all.get_mut(&slot).expect("it stands").handover = Some(handover);
+        let before = self.all.get_mut(&slot).expect("it stands").handover.replace(handover);
+        assert!(before.is_none(), "a candidate names one successor in a partition epoch");
         let (name, end) = (replicas.named(partition), replicas.partitions[slot].log_end());
-        self.log_event(LogLineKind::Compared, format_args!(
+        core.log_event(LogLineKind::Compared, format_args!(
             "{name}: passing the lead to node {}, whose log ends at {} and is better than this one, which ends at {end}",
             to.node, to.asked.offset
         ));
-        self.hand_over(slot, handover);
+        hand_over(core, slot, handover);
     }
 
-    fn hand_over(&mut self, slot: Slot, handover: Handover) {
-        self.handovers.push(handover);
-        self.timers.set(ReplicationTimer::Candidate(slot), self.now + HANDOVER_RETRY);
-    }
-
-    fn win_candidacy(&mut self, replicas: &mut Replicas, slot: Slot, voters: &[ElectionReplica]) {
-        if self.request_epochs_if_unconfirmed(replicas, slot) {
-            return;
-        }
+    /// Ends a candidacy after [`Decision::Best`], unless the log is not fit to lead yet.
+    pub fn win(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &mut Replicas,
+        slot: Slot,
+        voters: &[ElectionReplica],
+    ) -> Victory {
+        assert_eq!(voters[0].node, replicas.partitions[slot].node(), "the candidate is the first voter");
+        assert!(!self.is_handing_over(slot), "a candidate does not lead while its handover may be granted");
         // This log may have lost a deletion that was acknowledged.
         let deleted =
             voters.iter().filter_map(|voter| Some(voter.log_info?.log_start)).fold(Offset::ZERO, Offset::max);
@@ -430,22 +514,23 @@ impl ShardReplication {
         if replicas.has_lost_tombstones(slot, cleaned)
             && !std::mem::replace(&mut replicas.partitions[slot].repairability.is_beyond_repair, true)
         {
-            return self.decide(replicas, slot);
+            return Victory::Revoked;
         }
         let partition = &mut replicas.partitions[slot];
         partition.removal.on_removed(cleaned.min(partition.log_end()));
         if partition.derived_end().is_some() {
-            return self.wake_repair(replicas, slot);
+            return Victory::AwaitsRepair;
         }
         let is_confirmed = self.verdict(replicas, slot, voters, CandidateWait::Waiting)
             == ElectionVerdict::Best(voters[0].node);
-        let candidate = self.candidacies.all.remove(&slot).expect("it stands");
-        self.timers.cancel(ReplicationTimer::Candidate(slot));
-        let assignment = self.candidacies.leads[&slot].clone();
+        let candidate = self.all.remove(&slot).expect("it stands");
+        core.timers.cancel(ReplicationTimer::Candidate(slot));
+        let assignment = self.leads[&slot].clone();
+        assert_eq!(assignment.leader, Some(voters[0].node), "only an elected replica stands");
         if voters.len() > 1 && !is_confirmed {
             marks::reach(RareBranch::CandidateLeadsUnconfirmed);
             let name = replicas.named(assignment.partition);
-            self.log_event(LogLineKind::Uncompared, format_args!(
+            core.log_event(LogLineKind::Uncompared, format_args!(
                 "{name}: leading although too few replicas have confirmed this log; what it may lack is lost"
             ));
         }
@@ -454,29 +539,29 @@ impl ShardReplication {
             slot,
             if candidate.accepts_loss { TrustTransition::WonByOperator } else { TrustTransition::Won },
         );
-        self.take_role(replicas, slot, &assignment);
-        for answer in candidate.answers {
-            if let Err(error) = self.on_subscribe(replicas, answer.conn, &answer.asked, answer.log_info) {
-                self.on_bad_peer(answer.conn, error);
-            }
-        }
+        Victory::Leads(Box::new(assignment), candidate.answers)
     }
 
-    /// Truncates a leader's log at a hole that no follower has reached, and that would stop them all (rule R43). Returns
-    /// whether it did.
-    pub(super) fn truncate_uncommitted(&mut self, replicas: &mut Replicas, slot: Slot, hole: Offset) -> bool {
+    /// Makes a leader a candidate that asks for a new epoch, if no follower has reached its `hole`, which would stop them
+    /// all (rule R43). Returns its assignment then. The caller ends its role, and truncates its log.
+    pub fn resign_to_truncate(
+        &mut self,
+        core: &mut ReplicationCore,
+        leading: &Leading,
+        replicas: &Replicas,
+        slot: Slot,
+        hole: Offset,
+    ) -> Option<Assignment> {
         let partition = &replicas.partitions[slot];
         let (node, end) = (partition.node(), partition.log_end());
-        let others: Vec<ReplicaLogInfo> = self.log_infos(slot).map(|(_, log)| log).collect();
-        let (Some(assignment), Some(own)) = (self.candidacies.leads.get(&slot), self.nodes.get(&node)) else {
-            return false;
-        };
+        let others: Vec<ReplicaLogInfo> = leading.log_infos(slot).map(|(_, log)| log).collect();
+        let (assignment, own) = (self.leads.get(&slot)?, core.peers.status(node)?);
         if assignment.config.isr_min < 2
             || others.len() + 1 < assignment.replicas.len()
-            || !self.may_be_successor(node)
+            || !core.peers.may_be_successor(node)
             || !election::is_uncommitted(&replicas.log_info(slot), hole, &others)
         {
-            return false;
+            return None;
         }
         marks::reach(RareBranch::UncommittedHoleTruncated);
         let name = replicas.named(assignment.partition);
@@ -486,28 +571,38 @@ impl ShardReplication {
         // An offset is given out once in a leader epoch, so this replica asks for the next one.
         let epochs = (assignment.leader_epoch, assignment.partition_epoch);
         let handover = Handover::new(assignment.partition, epochs, (node, own.epoch));
-        self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
         let candidate =
-            LeaderCandidate { handover: Some(handover), ..LeaderCandidate::new(Vec::new(), self.now) };
-        self.candidacies.all.insert(slot, candidate);
-        self.hand_over(slot, handover);
-        self.cut(replicas, slot, hole)
+            LeaderCandidate { handover: Some(handover), ..LeaderCandidate::new(Vec::new(), core.now) };
+        self.all.insert(slot, candidate);
+        hand_over(core, slot, handover);
+        Some(assignment.clone())
     }
 
     /// Passes the lead to a whole member of the ISR, if this replica still has a hole (rule R41).
-    pub(super) fn resign_if_damaged(&mut self, replicas: &Replicas, slot: Slot) {
-        let Some(assignment) = self.candidacies.leads.get(&slot) else { return };
+    pub fn resign_if_damaged(
+        &self,
+        core: &mut ReplicationCore,
+        leading: &Leading,
+        replicas: &Replicas,
+        slot: Slot,
+    ) {
+        let Some(assignment) = self.leads.get(&slot) else { return };
         if !replicas.partitions[slot].is_leader() || !replicas.log_info(slot).has_holes {
             return;
         }
-        let successor = self.log_infos(slot).find(|(of, log)| {
-            assignment.isr.contains(&of.node) && log.is_whole() && self.may_be_successor(of.node)
+        let successor = leading.log_infos(slot).find(|(of, log)| {
+            assignment.isr.contains(&of.node) && log.is_whole() && core.peers.may_be_successor(of.node)
         });
-        if let Some(to) = successor.and_then(|(of, _)| Some((of.node, self.streams.get(&of.conn)?.epoch))) {
+        if let Some(to) = successor.and_then(|(of, _)| Some((of.node, core.streams.peer(of.conn)?.epoch))) {
             marks::reach(RareBranch::LeaderResigns);
             let epochs = (assignment.leader_epoch, assignment.partition_epoch);
-            self.handovers.push(Handover::new(assignment.partition, epochs, to));
+            core.request_handover(Handover::new(assignment.partition, epochs, to));
         }
-        self.timers.set(ReplicationTimer::Resign(slot), self.now + RESIGN_AFTER);
+        core.timers.set(ReplicationTimer::Resign(slot), core.now + RESIGN_AFTER);
     }
+}
+
+fn hand_over(core: &mut ReplicationCore, slot: Slot, handover: Handover) {
+    core.request_handover(handover);
+    core.timers.set(ReplicationTimer::Candidate(slot), core.now + HANDOVER_RETRY);
 }

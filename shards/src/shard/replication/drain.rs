@@ -3,11 +3,12 @@
 //! The leader first lets the successor come close while it still takes records, so that producers wait only for the
 //! last of them. It then pauses appends, and asks for the change once the successor has the whole log.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::core::ReplicationCore;
+use super::follower_health::FollowerHealth;
 use super::log_lines::LogLineKind;
-use super::{ReplicationTimer, ShardReplication};
+use super::timer::ReplicationTimer;
 use crate::ids::{LeaderEpoch, Map, NodeId, Offset, PartitionId};
 use crate::log::Slot;
 use crate::mail::Assignment;
@@ -27,8 +28,8 @@ const RETRY: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(super) struct Drains {
     /// The changes for the assignments that are about to arrive.
-    pub announced: Map<PartitionId, Succession>,
-    all: BTreeMap<Slot, Drain>,
+    announced: Map<PartitionId, Succession>,
+    all: Map<Slot, Drain>,
 }
 
 #[derive(Debug)]
@@ -51,175 +52,235 @@ enum DrainStage {
     Requested(Handover),
 }
 
+impl DrainStage {
+    fn paused(now: Instant, end: Offset) -> Self {
+        Self::Paused { end, until: now + WAIT_MAX }
+    }
+}
+
 impl Drains {
     pub fn has(&self, slot: Slot) -> bool {
         self.all.contains_key(&slot)
     }
-}
 
-impl ShardReplication {
+    pub fn announce(&mut self, successions: Vec<(PartitionId, Succession)>) {
+        self.announced = successions.into_iter().collect();
+    }
+
+    pub fn forget_announced(&mut self) {
+        self.announced.clear();
+    }
+
     /// Begins, changes or ends the drain of a replica that has just got `assignment`.
-    pub(super) fn update_drain(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
+    pub fn update(
+        &mut self,
+        core: &mut ReplicationCore,
+        health: FollowerHealth<'_>,
+        replicas: &mut Replicas,
+        slot: Slot,
+        assignment: &Assignment,
+    ) {
         let (partition, epoch) = (assignment.partition, assignment.leader_epoch);
-        let announced = self.drains.announced.remove(&partition);
-        let known = self.drains.all.get(&slot).filter(|drain| drain.epoch == epoch);
+        let announced = self.announced.remove(&partition);
+        let known = self.all.get(&slot).filter(|drain| drain.epoch == epoch);
         let stage = match known.map(|drain| drain.stage) {
             Some(DrainStage::Requested(request)) if request.partition_epoch == assignment.partition_epoch => {
                 return;
             }
-            Some(DrainStage::Requested(_)) => self.paused_at(replicas.partitions[slot].log_end()),
+            Some(DrainStage::Requested(_)) => {
+                DrainStage::paused(core.now, replicas.partitions[slot].log_end())
+            }
             Some(stage) => stage,
             None => {
-                self.end_drain(replicas, slot);
-                DrainStage::Due(self.now)
+                self.end(core, replicas, slot);
+                DrainStage::Due(core.now)
             }
         };
-        let Some(succession) = announced else { return self.end_drain(replicas, slot) };
-        self.drains.all.insert(slot, Drain { partition, epoch, succession, stage });
-        self.step_drain(replicas, slot);
+        let Some(succession) = announced else { return self.end(core, replicas, slot) };
+        self.all.insert(slot, Drain { partition, epoch, succession, stage });
+        self.step(core, health, replicas, slot);
     }
 
-    pub(super) fn end_drain(&mut self, replicas: &mut Replicas, slot: Slot) {
-        if let Some(drain) = self.drains.all.remove(&slot) {
-            self.timers.cancel(ReplicationTimer::Drain(slot));
+    pub fn end(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) {
+        if let Some(drain) = self.all.remove(&slot) {
+            core.timers.cancel(ReplicationTimer::Drain(slot));
             replicas.resume_appends(drain.partition);
         }
     }
 
     /// Goes on with the drains of the partitions whose replicas have made progress.
     #[inline]
-    pub(super) fn step_changed_drains(&mut self, replicas: &mut Replicas) {
-        if !self.drains.all.is_empty() {
+    pub fn step_changed(
+        &mut self,
+        core: &mut ReplicationCore,
+        health: FollowerHealth<'_>,
+        replicas: &mut Replicas,
+    ) {
+        if !self.all.is_empty() {
             for slot in replicas.changed.clone() {
-                self.step_drain(replicas, slot);
+                self.step(core, health, replicas, slot);
             }
         }
     }
 
-    pub(super) fn on_drain_timer(&mut self, replicas: &mut Replicas, slot: Slot) {
-        let Some(drain) = self.drains.all.get_mut(&slot) else { return };
+    pub fn on_timer(
+        &mut self,
+        core: &mut ReplicationCore,
+        health: FollowerHealth<'_>,
+        replicas: &mut Replicas,
+        slot: Slot,
+    ) {
+        let Some(drain) = self.all.get_mut(&slot) else { return };
         replicas.expire_paused(drain.partition);
         match (drain.stage, drain.succession.to) {
-            (DrainStage::Requested(request), _) => self.request(slot, request),
+            (DrainStage::Requested(request), _) => self.request(core, slot, request),
             (DrainStage::Approaching { until, .. } | DrainStage::Paused { until, .. }, Some(to))
-                if until <= self.now =>
+                if until <= core.now =>
             {
                 match drain.succession.is_stop {
-                    true => self.pass_lead_undrained(replicas, slot, to),
-                    false => self.put_off(replicas, slot, to),
+                    true => self.pass_lead_undrained(core, replicas, slot, to),
+                    false => self.put_off(core, replicas, slot, to),
                 }
             }
-            _ => self.step_drain(replicas, slot),
+            _ => self.step(core, health, replicas, slot),
         }
     }
 
-    fn paused_at(&self, end: Offset) -> DrainStage {
-        DrainStage::Paused { end, until: self.now + WAIT_MAX }
-    }
-
-    fn step_drain(&mut self, replicas: &mut Replicas, slot: Slot) {
-        let Some(drain) = self.drains.all.get(&slot) else { return };
+    fn step(
+        &mut self,
+        core: &mut ReplicationCore,
+        health: FollowerHealth<'_>,
+        replicas: &mut Replicas,
+        slot: Slot,
+    ) {
+        let Some(drain) = self.all.get(&slot) else { return };
         let (partition, mut stage) = (&replicas.partitions[slot], drain.stage);
         let (id, epoch, early_acked_end) = (drain.partition, drain.epoch, partition.early_acked_end);
         if partition.leads() != Some(epoch) {
             return replicas.resume_appends(id);
         }
-        let has_reached = |end: Offset| self.is_ready_to_succeed(replicas, slot, &drain.succession, end);
+        let has_reached =
+            |end: Offset| is_ready_to_succeed(core.now, health, replicas, slot, &drain.succession, end);
         match stage {
             DrainStage::Due(_) | DrainStage::Approaching { .. } if drain.succession.is_stop => {
-                stage = self.paused_at(partition.log_end());
+                stage = DrainStage::paused(core.now, partition.log_end());
             }
-            DrainStage::Due(at) if at <= self.now => {
-                stage = DrainStage::Approaching { end: partition.log_end(), until: self.now + APPROACH_MAX };
+            DrainStage::Due(at) if at <= core.now => {
+                stage = DrainStage::Approaching { end: partition.log_end(), until: core.now + APPROACH_MAX };
             }
             _ => {}
         }
         if matches!(stage, DrainStage::Approaching { end, .. } if has_reached(end)) {
-            stage = self.paused_at(partition.log_end());
+            stage = DrainStage::paused(core.now, partition.log_end());
         }
         let is_drained =
             matches!(stage, DrainStage::Paused { end, .. } if has_reached(end.max(early_acked_end)));
         let successor = drain.succession.to;
-        self.drains.all.get_mut(&slot).expect("it was just found").stage = stage;
+        self.all.get_mut(&slot).expect("it was just found").stage = stage;
         let timer = ReplicationTimer::Drain(slot);
         match stage {
-            DrainStage::Due(at) => self.timers.set(timer, at),
-            DrainStage::Approaching { .. } => self.timers.set_at_latest(timer, self.now + RETRY),
+            DrainStage::Due(at) => core.timers.set(timer, at),
+            DrainStage::Approaching { .. } => core.timers.set_at_latest(timer, core.now + RETRY),
             DrainStage::Paused { until, .. } => {
                 replicas.pause_appends(id, epoch);
-                self.timers.set(timer, if successor.is_some() { until } else { self.now + RETRY });
+                core.timers.set(timer, if successor.is_some() { until } else { core.now + RETRY });
             }
             DrainStage::Requested(_) => replicas.pause_appends(id, epoch),
         }
         if let Some(to) = successor.filter(|_| is_drained) {
-            self.request_succession(replicas, slot, to, HandoverReason::Drained);
+            self.request_succession(core, replicas, slot, to, HandoverReason::Drained);
         }
     }
 
-    /// Whether nothing below `end` would be lost if the change took effect now.
-    fn is_ready_to_succeed(
-        &self,
+    /// Lets a stop go on with the member of the ISR that has most of the log, which need not be the `planned` one.
+    fn pass_lead_undrained(
+        &mut self,
+        core: &mut ReplicationCore,
         replicas: &Replicas,
         slot: Slot,
-        succession: &Succession,
-        end: Offset,
-    ) -> bool {
-        let partition = &replicas.partitions[slot];
-        let (Some(in_sync), Some(to)) = (partition.in_sync(), succession.to) else { return false };
-        // A sick successor would pass the lead straight back.
-        let is_sick = |node: NodeId| {
-            self.is_stalled(node) || self.log_infos(slot).any(|(of, log)| of.node == node && !log.is_whole())
-        };
-        let ends = |node: NodeId| in_sync.ends(node).unwrap_or_default();
-        ends(to).of(partition.durability()) >= end
-            && (succession.is_stop || !is_sick(to))
-            && succession.flushes.iter().all(|node| ends(*node).flushed >= end)
-    }
-
-    /// Lets a stop go on with the member of the ISR that has most of the log, which need not be the `planned` one.
-    fn pass_lead_undrained(&mut self, replicas: &Replicas, slot: Slot, planned: NodeId) {
+        planned: NodeId,
+    ) {
         let partition = &replicas.partitions[slot];
         let followers = partition
             .in_sync()
             .into_iter()
-            .flat_map(|in_sync| in_sync.followers(self.now, partition.log_end()));
+            .flat_map(|in_sync| in_sync.followers(core.now, partition.log_end()));
         let best = followers
-            .filter(|it| it.in_sync && self.is_running(it.node) && self.may_be_successor(it.node))
+            .filter(|it| it.in_sync && core.peers.is_running(it.node) && core.peers.may_be_successor(it.node))
             .min_by_key(|it| (it.records, it.node != planned));
         let to = best.map_or(planned, |best| best.node);
         if best.is_none_or(|best| best.records > 0) {
             let name = replicas.named(partition.id);
-            self.log_event(LogLineKind::Undrained, format_args!(
+            core.log_event(LogLineKind::Undrained, format_args!(
                 "{name}: passing the lead to node {to}, which has not caught up within {WAIT_MAX:?}, because this node \
                  stops; records that were written with acks=1 may be lost"
             ));
         }
-        self.request_succession(replicas, slot, to, HandoverReason::Successor);
+        self.request_succession(core, replicas, slot, to, HandoverReason::Successor);
     }
 
-    fn put_off(&mut self, replicas: &mut Replicas, slot: Slot, to: NodeId) {
-        let drain = self.drains.all.get_mut(&slot).expect("its timer has fired");
+    fn put_off(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot, to: NodeId) {
+        let drain = self.all.get_mut(&slot).expect("its timer has fired");
+        assert!(!drain.succession.is_stop, "a stop is never put off");
+        assert!(
+            !matches!(drain.stage, DrainStage::Requested(_)),
+            "appends wait while a request may be granted"
+        );
         let id = drain.partition;
-        drain.stage = DrainStage::Due(self.now + PUT_OFF);
+        drain.stage = DrainStage::Due(core.now + PUT_OFF);
         replicas.resume_appends(id);
-        self.timers.set(ReplicationTimer::Drain(slot), self.now + PUT_OFF);
-        self.log_event(LogLineKind::PutOff, format_args!(
+        core.timers.set(ReplicationTimer::Drain(slot), core.now + PUT_OFF);
+        core.log_event(LogLineKind::PutOff, format_args!(
             "{}: putting off a planned change for {PUT_OFF:?}, because node {to}, which is to lead, or another replica \
              that stays is behind or damaged",
             replicas.named(id)
         ));
     }
 
-    fn request_succession(&mut self, replicas: &Replicas, slot: Slot, to: NodeId, reason: HandoverReason) {
-        let drain = &self.drains.all[&slot];
+    fn request_succession(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &Replicas,
+        slot: Slot,
+        to: NodeId,
+        reason: HandoverReason,
+    ) {
+        let drain = &self.all[&slot];
         let epochs = (drain.epoch, replicas.partitions[slot].partition_epoch());
-        let registration = self.nodes.get(&to).map(|status| status.epoch).unwrap_or_default();
-        self.request(slot, Handover { reason, ..Handover::new(drain.partition, epochs, (to, registration)) });
+        let registration = core.peers.status(to).map(|status| status.epoch).unwrap_or_default();
+        self.request(
+            core,
+            slot,
+            Handover { reason, ..Handover::new(drain.partition, epochs, (to, registration)) },
+        );
     }
 
-    fn request(&mut self, slot: Slot, request: Handover) {
-        self.drains.all.get_mut(&slot).expect("it drains").stage = DrainStage::Requested(request);
-        self.handovers.push(request);
-        self.timers.set(ReplicationTimer::Drain(slot), self.now + RETRY);
+    fn request(&mut self, core: &mut ReplicationCore, slot: Slot, request: Handover) {
+        let drain = self.all.get_mut(&slot).expect("it drains");
+        assert!(
+            !matches!(drain.stage, DrainStage::Due(_)),
+            "a drain has begun before it asks for the change"
+        );
+        assert_eq!(request.leader_epoch, drain.epoch, "a drain ends with its leader epoch");
+        drain.stage = DrainStage::Requested(request);
+        core.request_handover(request);
+        core.timers.set(ReplicationTimer::Drain(slot), core.now + RETRY);
     }
+}
+
+/// Whether nothing below `end` would be lost if the change took effect now.
+fn is_ready_to_succeed(
+    now: Instant,
+    health: FollowerHealth<'_>,
+    replicas: &Replicas,
+    slot: Slot,
+    succession: &Succession,
+    end: Offset,
+) -> bool {
+    let partition = &replicas.partitions[slot];
+    let (Some(in_sync), Some(to)) = (partition.in_sync(), succession.to) else { return false };
+    let ends = |node: NodeId| in_sync.ends(node).unwrap_or_default();
+    ends(to).of(partition.durability()) >= end
+        && (succession.is_stop || !health.is_sick(now, slot, to))
+        && succession.flushes.iter().all(|node| ends(*node).flushed >= end)
 }

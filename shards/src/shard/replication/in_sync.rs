@@ -3,12 +3,15 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use super::core::ReplicationCore;
+use super::follower_health::FollowerHealth;
 use super::log_lines::LogLineKind;
-use super::{ReplicationTimer, ShardReplication};
+use super::timer::ReplicationTimer;
 use crate::ids::{NodeId, PartitionEpoch, PartitionId};
 use crate::log::Slot;
-use crate::mail::IsrRefusal;
+use crate::mail::{IsrChange, IsrRefusal};
 use crate::partition::isr::{FollowerLag, NodeStatus, PROPOSAL_BACKOFF};
+use crate::shard::io::ReplicationOutput;
 use crate::shard::replicas::Replicas;
 use crate::time::Instant;
 
@@ -44,110 +47,147 @@ fn list(nodes: &[impl Display]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-impl ShardReplication {
-    /// Proposes an ISR that includes the followers that have caught up, if there are any.
-    pub fn maybe_expand_isr(&mut self, replicas: &mut Replicas, slot: Slot) {
-        self.propose_isr(replicas, slot, false);
+#[derive(Debug, Default)]
+pub(super) struct IsrProposals {
+    /// The proposals that have not been sent to the control core yet.
+    unsent: Vec<IsrChange>,
+}
+
+impl IsrProposals {
+    pub fn is_quiet(&self) -> bool {
+        self.unsent.is_empty()
     }
 
-    fn propose_isr(&mut self, replicas: &mut Replicas, slot: Slot, look_for_lag: bool) {
+    pub fn send(&mut self, core: &mut ReplicationCore) {
+        if !self.unsent.is_empty() {
+            core.outputs.push_back(ReplicationOutput::AlterIsr(std::mem::take(&mut self.unsent)));
+        }
+    }
+
+    /// Proposes an ISR that includes the followers that have caught up, if there are any.
+    pub fn maybe_expand_isr(
+        &mut self,
+        core: &mut ReplicationCore,
+        health: FollowerHealth<'_>,
+        replicas: &mut Replicas,
+        slot: Slot,
+    ) {
+        self.propose_isr(core, health, replicas, slot, false);
+    }
+
+    fn propose_isr(
+        &mut self,
+        core: &mut ReplicationCore,
+        health: FollowerHealth<'_>,
+        replicas: &mut Replicas,
+        slot: Slot,
+        look_for_lag: bool,
+    ) {
         let Some(partition) = replicas.partitions.get_mut(slot) else { return };
-        let stalled = partition.set_stalled(|node| self.should_evict_for_stall(node));
-        // A follower that does not know its producers and transactions could not lead.
+        let stalled = partition.set_stalled(|node| health.should_leave_isr(core.now, node));
         let status = |node| {
-            let lacks_producer_state =
-                self.log_infos(slot).any(|(of, log_info)| of.node == node && log_info.lacks_producer_state);
-            let is_fit = !lacks_producer_state && !self.is_stalled(node);
-            self.nodes.get(&node).map(|&status| NodeStatus { eligible: status.eligible && is_fit, ..status })
+            let status = core.peers.status(node)?;
+            Some(NodeStatus {
+                eligible: status.eligible && health.may_enter_isr(core.now, slot, node),
+                ..status
+            })
         };
         let before = partition.in_sync().map_or(0, |in_sync| in_sync.len());
-        let lag_max = look_for_lag.then_some(self.config.lag_max);
-        if let Some(change) = partition.propose_isr(self.now, lag_max, status) {
+        let lag_max = look_for_lag.then_some(core.config.lag_max);
+        if let Some(change) = partition.propose_isr(core.now, lag_max, status) {
             let isr: Vec<NodeId> = change.isr.iter().map(|(node, _)| *node).collect();
-            self.counters.isr_shrinks += u64::from(isr.len() < before);
-            self.counters.isr_expands += u64::from(isr.len() > before);
+            core.counters.isr_shrinks += u64::from(isr.len() < before);
+            core.counters.isr_expands += u64::from(isr.len() > before);
             let end = partition.log_end();
             if let Some(in_sync) = replicas.partitions.get(slot).and_then(|partition| partition.in_sync()) {
-                let followers = in_sync.followers(self.now, end);
-                if let Some(why) = describe(&isr, followers, &stalled, self.config.lag_max) {
+                let followers = in_sync.followers(core.now, end);
+                if let Some(why) = describe(&isr, followers, &stalled, core.config.lag_max) {
                     let name = replicas.named(change.partition);
-                    self.log_event(
+                    core.log_event(
                         LogLineKind::IsrProposed,
                         format_args!("{name}: proposing ISR change: {why}"),
                     );
                 }
             }
-            self.isr_proposals.push(change);
+            self.unsent.push(change);
         }
     }
 
     /// Discards follower progress that was reported by an earlier incarnation of a node. Then checks whether followers
     /// may enter the ISR now. Call this after the cluster's nodes have changed.
-    pub(super) fn maybe_expand_all_isrs(&mut self, replicas: &mut Replicas) {
+    pub fn maybe_expand_all_isrs(
+        &mut self,
+        core: &mut ReplicationCore,
+        health: FollowerHealth<'_>,
+        replicas: &mut Replicas,
+    ) {
         for slot in replicas.partitions.taken() {
             let partition = &mut replicas.partitions[slot];
             if partition.in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
-                for (&node, log_info) in &self.nodes {
-                    partition.forget_before(node, log_info.epoch);
-                }
-                self.maybe_expand_isr(replicas, slot);
+                core.peers.forget_earlier_incarnations(partition);
+                self.maybe_expand_isr(core, health, replicas, slot);
             }
         }
-    }
-
-    /// Drops an ISR proposal that was refused and is certain never to commit (rule R10 in the crate's README).
-    pub fn on_isr_refused(
-        &mut self,
-        replicas: &mut Replicas,
-        id: PartitionId,
-        partition_epoch: PartitionEpoch,
-        refusal: IsrRefusal,
-    ) {
-        self.counters.isr_refused += 1;
-        let why = match refusal {
-            IsrRefusal::Ineligible => "a proposed member is fenced, stopping or has a new registration",
-            IsrRefusal::NotAttempted => "it was never proposed to the cluster",
-        };
-        self.log_event(
-            LogLineKind::IsrRefused,
-            format_args!("{}: ISR change refused: {why}", replicas.named(id)),
-        );
-        let Some(slot) = replicas.storage.slot(id) else { return };
-        if let Some(partition) = replicas.partitions.get_mut(slot) {
-            partition.on_isr_refused(self.now, partition_epoch);
-            // Commits may wait for the confirmation.
-            if partition.owes_confirmation() {
-                self.timers.set_at_latest(ReplicationTimer::Lag, self.now + PROPOSAL_BACKOFF);
-            }
-            replicas.settle(slot);
-        }
-    }
-
-    /// Starts the periodic check for lagging followers, unless it is running already.
-    pub fn arm_lag_check(&mut self) {
-        self.timers.set_at_latest(ReplicationTimer::Lag, self.next_lag_check());
-    }
-
-    fn next_lag_check(&self) -> Instant {
-        self.now + self.config.lag_max / 2
     }
 
     /// Checks for lagging followers (rule R5 in the crate's README). Also retries refused ISR proposals. Runs every
     /// `lag_max / 2`.
-    pub fn check_lag(&mut self, replicas: &mut Replicas) {
+    pub fn check_lag(
+        &mut self,
+        core: &mut ReplicationCore,
+        health: FollowerHealth<'_>,
+        replicas: &mut Replicas,
+    ) {
         let mut any = false;
         for slot in replicas.partitions.taken() {
             let has_followers =
                 |p: &crate::partition::Partition| p.in_sync().is_some_and(|i| i.has_followers());
             if replicas.partitions.get(slot).is_some_and(has_followers) {
                 any = true;
-                self.propose_isr(replicas, slot, true);
+                self.propose_isr(core, health, replicas, slot, true);
             }
         }
         if any {
-            self.timers.set(ReplicationTimer::Lag, self.next_lag_check());
+            core.timers.set(ReplicationTimer::Lag, next_lag_check(core));
         }
     }
+}
+
+/// Drops an ISR proposal that was refused and is certain never to commit (rule R10 in the crate's README).
+pub(super) fn on_isr_refused(
+    core: &mut ReplicationCore,
+    replicas: &mut Replicas,
+    id: PartitionId,
+    partition_epoch: PartitionEpoch,
+    refusal: IsrRefusal,
+) {
+    core.counters.isr_refused += 1;
+    let why = match refusal {
+        IsrRefusal::Ineligible => "a proposed member is fenced, stopping or has a new registration",
+        IsrRefusal::NotAttempted => "it was never proposed to the cluster",
+    };
+    core.log_event(
+        LogLineKind::IsrRefused,
+        format_args!("{}: ISR change refused: {why}", replicas.named(id)),
+    );
+    let Some(slot) = replicas.storage.slot(id) else { return };
+    if let Some(partition) = replicas.partitions.get_mut(slot) {
+        partition.on_isr_refused(core.now, partition_epoch);
+        // Commits may wait for the confirmation.
+        if partition.owes_confirmation() {
+            core.timers.set_at_latest(ReplicationTimer::Lag, core.now + PROPOSAL_BACKOFF);
+        }
+        replicas.settle(slot);
+    }
+}
+
+/// Starts the periodic check for lagging followers, unless it is running already.
+pub(super) fn arm_lag_check(core: &mut ReplicationCore) {
+    core.timers.set_at_latest(ReplicationTimer::Lag, next_lag_check(core));
+}
+
+fn next_lag_check(core: &ReplicationCore) -> Instant {
+    core.now + core.config.lag_max / 2
 }
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 //! The first lines of each kind in a period are logged as `info`. The others are logged as `debug`, and one line at the
 //! end of the period gives their number.
 
-use std::collections::BTreeMap;
 use std::fmt::Arguments;
 use std::time::Duration;
 
-use super::{ReplicationTimer, ShardReplication};
+use litemap::LiteMap;
+
 use crate::ids::ShardId;
 use crate::time::Instant;
 
@@ -55,7 +55,7 @@ impl LogLineKind {
 #[derive(Debug, Default)]
 pub(super) struct LogLineLimiter {
     end: Instant,
-    counts: BTreeMap<LogLineKind, u64>,
+    counts: LiteMap<LogLineKind, u64>,
 }
 
 impl LogLineLimiter {
@@ -63,7 +63,7 @@ impl LogLineLimiter {
     fn count(&mut self, now: Instant, kind: LogLineKind) -> bool {
         // A period with surplus events ends only when they are reported.
         if self.end <= now && self.counts.values().all(|count| *count <= LINES_MAX) {
-            *self = Self { end: now + PERIOD, counts: BTreeMap::new() };
+            *self = Self { end: now + PERIOD, counts: LiteMap::new() };
         }
         let count = self.counts.entry(kind).or_default();
         *count += 1;
@@ -75,24 +75,22 @@ impl LogLineLimiter {
         let counts = std::mem::take(self).counts.into_iter();
         counts.filter(|(_, count)| *count > LINES_MAX).map(|(kind, count)| (kind, count - LINES_MAX))
     }
-}
 
-impl ShardReplication {
-    /// Logs an event of one partition.
-    pub(super) fn log_event(&mut self, kind: LogLineKind, line: Arguments<'_>) {
-        if self.log_lines.count(self.now, kind) {
-            match kind {
-                LogLineKind::Undrained => tracing::warn!("{line}"),
-                _ => tracing::info!("{line}"),
-            }
-        } else {
+    /// Logs an event of one partition. Returns when [`Self::log_summary`] is due, if the event got no line of its own.
+    pub fn log(&mut self, now: Instant, kind: LogLineKind, line: Arguments<'_>) -> Option<Instant> {
+        if !self.count(now, kind) {
             tracing::debug!("{line}");
-            self.timers.set(ReplicationTimer::Summary, self.log_lines.end);
+            return Some(self.end);
         }
+        match kind {
+            LogLineKind::Undrained => tracing::warn!("{line}"),
+            _ => tracing::info!("{line}"),
+        }
+        None
     }
 
-    pub(super) fn log_summary(&mut self, shard: ShardId) {
-        for (kind, count) in self.log_lines.take_suppressed() {
+    pub fn log_summary(&mut self, shard: ShardId) {
+        for (kind, count) in self.take_suppressed() {
             tracing::info!(%shard, "{}: {count} more; `log.level: debug` names each", kind.plural());
         }
     }

@@ -5,97 +5,79 @@
 
 use std::time::Duration;
 
-use super::candidacy::HeldSubscription;
-use super::{ReplicationTimer, ShardReplication};
-use crate::ids::{ConnId, LeaderEpoch, Offset};
+use super::append::append_batch;
+use super::core::ReplicationCore;
+use super::held_subscription::HeldSubscription;
+use super::relinquish::cut;
+use super::timer::ReplicationTimer;
+use crate::ids::ConnId;
 use crate::log::Slot;
 use crate::mail::EpochEnd;
 use crate::marks::{self, RareBranch};
 use crate::partition::follower::Truncation;
 use crate::shard::replicas::Replicas;
-use crate::stream::{Handle, RangeRequest, RangeResponse, Refusal, RepairMessage};
+use crate::stream::{Handle, RangeResponse, Refusal, RepairMessage};
+use crate::time::Instant;
 
 /// How long a candidate copies before it passes the lead on instead, and how long it waits for one answer.
 const COPY_TIME_MAX: Duration = Duration::from_millis(500);
 
-impl ShardReplication {
+/// A candidate's progress in copying the end of a better log.
+#[derive(Debug, Default)]
+pub(super) struct TailCopy {
+    /// The time from which the lead is passed on, if the better replica can take it.
+    gives_up_at: Option<Instant>,
+    /// The subscription that was asked for records and has not answered.
+    asked: Option<(ConnId, Handle)>,
+    /// The time until which an answer is awaited, or until which nothing is asked after a failure.
+    waits_until: Instant,
+}
+
+impl TailCopy {
+    pub fn has_asked(&self, source: (ConnId, Handle)) -> bool {
+        self.asked == Some(source)
+    }
+
     /// Asks for the records that follow this log in that of `best`. Returns `false` if `best` should get the lead instead.
-    pub(super) fn copy_tail(&mut self, replicas: &Replicas, slot: Slot, best: HeldSubscription) -> bool {
-        let (own, source) = (replicas.log_info(slot), (best.conn, best.asked.handle));
-        let can_lead = self.may_be_successor(best.node) && self.is_running(best.node);
-        let candidate = self.candidacies.all.get_mut(&slot).expect("it stands");
-        let tail = &mut candidate.tail;
-        let gives_up_at = *tail.gives_up_at.get_or_insert(self.now + COPY_TIME_MAX);
-        if can_lead && (gives_up_at <= self.now || own.lacks_producer_state || own.has_holes) {
+    pub fn ask(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &Replicas,
+        slot: Slot,
+        answers: &mut Vec<HeldSubscription>,
+        best: HeldSubscription,
+    ) -> bool {
+        let (own, source) = (replicas.log_info(slot), best.id());
+        let can_lead = core.peers.may_be_successor(best.node) && core.peers.is_running(best.node);
+        let gives_up_at = *self.gives_up_at.get_or_insert(core.now + COPY_TIME_MAX);
+        if can_lead && (gives_up_at <= core.now || own.lacks_producer_state || own.has_holes) {
             return false;
         }
-        let is_answer = |answer: &HeldSubscription| tail.asked == Some((answer.conn, answer.asked.handle));
-        let is_void = tail.asked.is_some() && !candidate.answers.iter().any(is_answer);
-        let waits = self.now < tail.waits_until && !is_void;
-        if !waits && tail.asked.take() == Some(source) {
+        let is_answer = |answer: &HeldSubscription| self.has_asked(answer.id());
+        let is_void = self.asked.is_some() && !answers.iter().any(is_answer);
+        let waits = core.now < self.waits_until && !is_void;
+        if !waits && self.asked.take() == Some(source) {
             // A node that stands still must not keep the others from deciding without it. If it runs, it answers again.
-            candidate.answers.retain(|answer| answer.node != best.node);
-            self.refuse(source.0, source.1, Refusal::NotLeader);
-            self.timers.set(ReplicationTimer::Candidate(slot), self.now);
+            answers.retain(|answer| answer.node != best.node);
+            core.refuse(source.0, source.1, Refusal::NotLeader);
+            core.timers.set(ReplicationTimer::Candidate(slot), core.now);
             return true;
         }
         if !waits {
-            (tail.asked, tail.waits_until) = (Some(source), self.now + COPY_TIME_MAX);
+            (self.asked, self.waits_until) = (Some(source), core.now + COPY_TIME_MAX);
         }
-        let due = if can_lead { tail.waits_until.min(gives_up_at) } else { tail.waits_until };
-        self.timers.set(ReplicationTimer::Candidate(slot), due);
-        if !waits && let Some(encoder) = self.encoder_for(source.0) {
+        let due = if can_lead { self.waits_until.min(gives_up_at) } else { self.waits_until };
+        core.timers.set(ReplicationTimer::Candidate(slot), due);
+        if !waits && let Some(encoder) = core.streams.encoder_for(source.0) {
             encoder.repair(source.1, RepairMessage::Tail { from: own.log_end, last_epoch: own.last_epoch });
         }
         true
     }
 
-    /// Answers a candidate whose log ends at `from`, with a record of `last_epoch`.
-    pub(super) fn supply_tail(
-        &mut self,
-        replicas: &mut Replicas,
-        slot: Slot,
-        to: (ConnId, Handle),
-        (from, last_epoch): (Offset, Option<LeaderEpoch>),
-    ) {
-        let partition = &replicas.partitions[slot];
-        let (log_start, end) = (partition.log_start(), partition.log_end());
-        // A log that ends before removed tombstones has to be recopied, which only a follower does (rule R40).
-        let first = log_start.max(partition.removal.removed);
-        let message = match last_epoch.map(|epoch| (epoch, partition.end_of_epoch(epoch))) {
-            Some((epoch, Some(known))) if known.epoch < epoch || known.end < from => {
-                RepairMessage::Diverges(known)
-            }
-            None | Some((_, Some(_))) if (first..end).contains(&from) => {
-                let want = RangeRequest { from, to: end, cleaned: Offset::ZERO, anchor: None };
-                return self.supply(replicas, slot, to, want, true);
-            }
-            // This log has no such epoch. If it is whole, it has none of the candidate's records.
-            Some((epoch, None)) if log_start == Offset::ZERO => {
-                RepairMessage::Diverges(EpochEnd { epoch, end: log_start })
-            }
-            _ => RepairMessage::RangeResponse(RangeResponse {
-                from,
-                log_start,
-                resumes: end,
-                batches: bytes::Bytes::new(),
-            }),
-        };
-        if let Some(encoder) = self.encoder_for(to.0) {
-            encoder.repair(to.1, message);
-        }
-    }
-
-    /// Returns the candidate that waits for records from the subscription `source`, and that subscription.
-    pub(super) fn copier_of(&self, source: (ConnId, Handle)) -> Option<(Slot, HeldSubscription)> {
-        let (&slot, candidate) = self.candidacies.all.iter().find(|(_, c)| c.tail.asked == Some(source))?;
-        let answer = candidate.answers.iter().find(|answer| (answer.conn, answer.asked.handle) == source)?;
-        Some((slot, *answer))
-    }
-
     /// Appends the batches that `from` has sent.
-    pub(super) fn on_tail(
+    pub fn on_tail(
         &mut self,
+        core: &mut ReplicationCore,
         replicas: &mut Replicas,
         slot: Slot,
         from: HeldSubscription,
@@ -105,8 +87,9 @@ impl ShardReplication {
         let mut rest = &supply.batches[..];
         while supply.from == before
             && let Some(newest) = from.asked.last_epoch
-            && let Ok(Some(len)) = self
-                .append_batch(replicas, slot, rest, |partition, header| partition.continues(header, newest))
+            && let Ok(Some(len)) = append_batch(core, replicas, slot, rest, |partition, header| {
+                partition.continues(header, newest)
+            })
         {
             rest = &rest[len..];
         }
@@ -114,32 +97,36 @@ impl ShardReplication {
         if has_grown {
             marks::reach(RareBranch::CandidateCopiesTail);
         }
-        self.on_copied(replicas, slot, has_grown);
+        self.on_answer(core.now, has_grown);
     }
 
     /// Truncates the records that the better log does not have. Committed ones stay: the lead is passed on instead.
-    pub(super) fn on_tail_diverges(&mut self, replicas: &mut Replicas, slot: Slot, known: EpochEnd) {
+    pub fn on_tail_diverges(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &mut Replicas,
+        slot: Slot,
+        known: EpochEnd,
+    ) {
         let partition = &replicas.partitions[slot];
         let uncommitted = partition.high_watermark()..partition.log_end();
         let is_cut = match partition.truncation_for_divergence(known.epoch, known.end) {
-            Truncation::Cut { end } => uncommitted.contains(&end) && self.cut(replicas, slot, end),
+            Truncation::Cut { end } => uncommitted.contains(&end) && cut(core, replicas, slot, end),
             Truncation::Anew { .. } => false,
         };
         if is_cut {
             marks::reach(RareBranch::CandidateTruncates);
-            self.counters.truncations += 1;
+            core.counters.truncations += 1;
         }
-        self.on_copied(replicas, slot, is_cut);
+        self.on_answer(core.now, is_cut);
     }
 
-    fn on_copied(&mut self, replicas: &mut Replicas, slot: Slot, has_changed: bool) {
-        let tail = &mut self.candidacies.all.get_mut(&slot).expect("it has asked").tail;
-        tail.asked = None;
+    fn on_answer(&mut self, now: Instant, has_changed: bool) {
+        assert!(self.asked.take().is_some(), "only the replica that was asked is heard");
         if has_changed {
-            tail.waits_until = self.now;
+            self.waits_until = now;
         } else {
-            tail.gives_up_at = Some(self.now);
+            self.gives_up_at = Some(now);
         }
-        self.decide(replicas, slot);
     }
 }

@@ -9,89 +9,44 @@
 //!
 //! Each subscription has a handle that is never reused, and the leader's messages carry it. So the follower can drop
 //! late messages for an earlier leader epoch or log position (rule R22 in `shards/README.md`).
-//!
-//! The follower applies backpressure through flow-control credit:
-//! - If its log cannot accept records, the leader gets no new credit.
-//! - If its log is merely under load, the follower withholds part of the credit. The leader reserves scarce credit for
-//!   in-sync replicas, so catch-up slows down but producers are not delayed.
 
+mod links;
 mod log_info;
 mod receiving;
 mod stale;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
 use bytes::Bytes;
 
-use super::{ReplicationTimer, ShardReplication, UnhandledFrames};
-use crate::front::CloseReason;
-use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset, ShardId};
+pub(super) use self::links::LeaderLinkId;
+use self::links::{LeaderLinks, LinkTask};
+use super::core::ReplicationCore;
+use super::repair::Repairs;
+use crate::ids::{ConnId, LeaderEpoch, Map, Offset, ShardId};
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::ReadEnds;
 use crate::partition::Partition;
 use crate::partition::follower::Follower;
-use crate::shard::io::ReplicationOutput;
 use crate::shard::replicas::Replicas;
 use crate::stream::{FromFollower, Handle, Hello, Subscribe};
-use crate::time::Instant;
-
-/// The remote node and shard of a replication connection.
-pub(super) type LeaderLinkId = (NodeId, ShardId);
 
 /// How many times in a row a follower may resubscribe without backoff, for example after truncating its log. The count
 /// resets when records arrive.
 const TRUNCATIONS_MAX: u32 = 64;
 
-#[derive(Debug, Default)]
-pub(super) struct FollowerSide {
-    links: BTreeMap<LeaderLinkId, LeaderLink>,
+/// The subscriptions of this shard to the leaders of the partitions that it follows.
+#[derive(Debug)]
+pub(super) struct Following {
+    links: LeaderLinks,
     followed: Map<Slot, LeaderSubscription>,
     by_handle: Map<Handle, Slot>,
     last_handle: u32,
     /// Partitions for which this shard must send an acknowledgement to the leader.
-    pub acks: Vec<Slot>,
-    /// Links that may have to be opened or closed, or that have subscriptions to send.
-    busy: BTreeSet<LeaderLinkId>,
+    acks: Vec<Slot>,
+    /// Partitions whose acknowledgements are deferred because their stream has too many unsent bytes.
+    deferred_acks: Map<ConnId, Vec<Slot>>,
     /// For logs that copy a compacted one, the checkpoint that says which tombstones they lack.
-    pub removal_checkpoints: Map<Slot, u64>,
-}
-
-#[derive(Debug, Default)]
-struct LeaderLink {
-    state: LeaderLinkState,
-    /// The number of failed dials and lost connections. It is reset when a subscription is accepted.
-    tries: u32,
-    /// Partitions that need a subscription as soon as the link is open.
-    to_subscribe: BTreeSet<Slot>,
-    /// `(retry time, partition)` for each subscription that is in backoff.
-    later: BTreeSet<(Instant, Slot)>,
-    /// Partitions with a pending or accepted subscription on this link.
-    asked: BTreeSet<Slot>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum LeaderLinkState {
-    #[default]
-    Idle,
-    /// The link is to be dialed again when its timer fires.
-    Waiting,
-    Dialing,
-    Open(ConnId),
-}
-
-impl LeaderLink {
-    fn is_needed(&self) -> bool {
-        !(self.to_subscribe.is_empty() && self.later.is_empty() && self.asked.is_empty())
-    }
-
-    fn conn(&self) -> Option<ConnId> {
-        match self.state {
-            LeaderLinkState::Open(conn) => Some(conn),
-            _ => None,
-        }
-    }
+    removal_checkpoints: Map<Slot, u64>,
 }
 
 /// A partition that this shard follows, and its subscription.
@@ -114,37 +69,42 @@ struct LeaderSubscription {
     join: Option<Marker>,
 }
 
-/// Unprocessed data received from a leader on one stream.
-#[derive(Debug, Default)]
-pub(super) struct InboundStream {
-    pub frames: UnhandledFrames,
-    /// The records that the log could not accept yet. They must be appended before `frames` are handled.
-    stalled: Option<ReplicatedRecords>,
-    /// Bytes of records that were received and not yet returned to the leader as flow-control credit.
-    consumed: u32,
-    /// Partitions whose acknowledgements are deferred because the stream has too many unsent bytes.
-    pub deferred_acks: Vec<Slot>,
-}
-
+/// Batches from a leader that have yet to be appended.
 #[derive(Debug)]
-struct ReplicatedRecords {
-    handle: Handle,
-    epoch: LeaderEpoch,
-    ends: ReadEnds,
-    batches: Bytes,
+pub(super) struct ReplicatedRecords {
+    pub handle: Handle,
+    pub epoch: LeaderEpoch,
+    pub ends: ReadEnds,
+    pub batches: Bytes,
 }
 
-impl FollowerSide {
-    pub fn is_quiet(&self) -> bool {
-        self.acks.is_empty() && self.busy.is_empty()
+impl Following {
+    pub fn new(seed: u64) -> Self {
+        Self {
+            links: LeaderLinks::new(seed),
+            followed: Map::default(),
+            by_handle: Map::default(),
+            last_handle: 0,
+            acks: Vec::new(),
+            deferred_acks: Map::default(),
+            removal_checkpoints: Map::default(),
+        }
     }
-}
 
-impl ShardReplication {
+    pub fn is_quiet(&self) -> bool {
+        self.acks.is_empty() && self.links.is_quiet()
+    }
+
     /// Begins to follow a partition in the leader epoch of its assignment.
-    pub fn follow(&mut self, replicas: &mut Replicas, slot: Slot) {
-        let remembered = self.following.followed.get(&slot).map(|followed| followed.link);
-        self.unfollow(slot);
+    pub fn follow(
+        &mut self,
+        core: &mut ReplicationCore,
+        repairs: &mut Repairs,
+        replicas: &Replicas,
+        slot: Slot,
+    ) {
+        let remembered = self.followed.get(&slot).map(|followed| followed.link);
+        self.unfollow(core, repairs, slot);
         let Some(&Follower { leader, .. }) = replicas.partitions.get(slot).and_then(Partition::follower)
         else {
             return;
@@ -156,11 +116,11 @@ impl ShardReplication {
         self.follow_over(slot, link);
     }
 
-    pub(super) fn link_of(&self, slot: Slot) -> Option<LeaderLinkId> {
-        Some(self.following.followed.get(&slot)?.link)
+    pub fn link_of(&self, slot: Slot) -> Option<LeaderLinkId> {
+        Some(self.followed.get(&slot)?.link)
     }
 
-    pub(super) fn follow_over(&mut self, slot: Slot, link: LeaderLinkId) {
+    pub fn follow_over(&mut self, slot: Slot, link: LeaderLinkId) {
         let followed = LeaderSubscription {
             link,
             handle: None,
@@ -172,219 +132,141 @@ impl ShardReplication {
             committed: Offset::ZERO,
             join: None,
         };
-        let following = &mut self.following;
-        following.followed.insert(slot, followed);
-        following.links.entry(link).or_default().to_subscribe.insert(slot);
-        following.busy.insert(link);
+        self.followed.insert(slot, followed);
+        self.links.add(link, slot, None);
     }
 
     /// Stops following a partition.
-    pub fn unfollow(&mut self, slot: Slot) {
-        self.set_misses_tombstones(slot, false);
-        let following = &mut self.following;
-        let Some(followed) = following.followed.remove(&slot) else { return };
+    pub fn unfollow(&mut self, core: &mut ReplicationCore, repairs: &mut Repairs, slot: Slot) {
+        repairs.set_misses_tombstones(core, slot, false);
+        let Some(followed) = self.followed.remove(&slot) else { return };
         let handle = followed.handle.inspect(|handle| {
-            following.by_handle.remove(handle);
+            self.by_handle.remove(handle);
         });
-        let Some(link) = following.links.get_mut(&followed.link) else { return };
-        link.to_subscribe.remove(&slot);
-        link.later.retain(|&(_, later)| later != slot);
-        link.asked.remove(&slot);
-        following.busy.insert(followed.link);
-        let conn = link.conn();
-        if let (Some(conn), Some(handle)) = (conn, handle)
-            && let Some(encoder) = self.encoder_for(conn)
-        {
-            encoder.from_follower(FromFollower::Unsubscribe { handle });
+        self.links.remove(followed.link, slot);
+        if let (Some(conn), Some(handle)) = (self.links.conn(followed.link), handle) {
+            unsubscribe(core, conn, handle);
         }
-    }
-
-    /// Returns the jittered backoff after `tries` failures.
-    fn backoff(&mut self, tries: u32) -> Duration {
-        let config = &self.config;
-        let most = config.retry_min.saturating_mul(1 << tries.min(20)).min(config.retry_max);
-        let nanos = u64::try_from(most.as_nanos()).unwrap_or(u64::MAX).max(2);
-        Duration::from_nanos(nanos - self.random() % (nanos / 2))
     }
 
     /// Restarts a partition's subscription to its leader after a backoff. `at_once` skips the backoff, unless the
     /// subscription has been restarted too many times in a row.
-    fn resubscribe(&mut self, slot: Slot, at_once: bool) {
-        let following = &mut self.following;
-        let Some(followed) = following.followed.get_mut(&slot) else { return };
+    fn resubscribe(&mut self, core: &ReplicationCore, slot: Slot, at_once: bool) {
+        let Some(followed) = self.followed.get_mut(&slot) else { return };
         if let Some(handle) = followed.handle.take() {
-            following.by_handle.remove(&handle);
+            self.by_handle.remove(&handle);
         }
         followed.is_accepted = false;
         followed.tries += 1;
         let (tries, id) = (followed.tries, followed.link);
-        let wait = (!at_once || tries > TRUNCATIONS_MAX).then(|| self.backoff(tries - 1));
-        let following = &mut self.following;
-        let Some(link) = following.links.get_mut(&id) else { return };
-        link.asked.remove(&slot);
-        match wait {
-            Some(wait) => {
-                link.later.insert((self.now + wait, slot));
-            }
-            None => {
-                link.to_subscribe.insert(slot);
-            }
-        }
-        following.busy.insert(id);
+        let wait = (!at_once || tries > TRUNCATIONS_MAX).then(|| self.links.backoff(core, tries - 1));
+        self.links.retry(id, slot, wait.map(|wait| core.now + wait));
     }
 
-    /// Services the connections to leaders that need attention. It opens missing connections, sends pending
-    /// subscription requests, and closes unused connections.
-    pub(super) fn service_links(&mut self, replicas: &mut Replicas) {
+    /// Opens missing connections to leaders, and sends pending subscription requests. Returns a stream that is no longer
+    /// used, which the caller closes. Call this until it returns `None`.
+    pub fn service_links(
+        &mut self,
+        core: &mut ReplicationCore,
+        repairs: &Repairs,
+        replicas: &Replicas,
+    ) -> Option<ConnId> {
         if replicas.is_stopping {
-            self.following.busy.clear();
+            self.links.drop_tasks();
         }
-        while let Some(id) = self.following.busy.pop_first() {
-            let Some(link) = self.following.links.get_mut(&id) else { continue };
-            if !link.is_needed() {
-                // A connection that is being made is not given up. When it opens, it is
-                // used if the link is needed again, and closed otherwise.
-                match link.state {
-                    LeaderLinkState::Dialing => continue,
-                    LeaderLinkState::Open(conn) => {
-                        self.following.links.remove(&id);
-                        self.close_stream(conn, CloseReason::Superseded);
-                    }
-                    LeaderLinkState::Idle | LeaderLinkState::Waiting => {
-                        self.following.links.remove(&id);
-                        self.timers.cancel(ReplicationTimer::Link(id.0, id.1));
-                    }
+        loop {
+            match self.links.poll_task(core)? {
+                LinkTask::Close(conn) => return Some(conn),
+                LinkTask::Subscribe(id, conn, slots) => {
+                    slots
+                        .into_iter()
+                        .for_each(|slot| self.subscribe(core, repairs, replicas, id, conn, slot));
                 }
-                continue;
-            }
-            match link.state {
-                LeaderLinkState::Idle => {
-                    link.state = LeaderLinkState::Dialing;
-                    self.counters.dials += 1;
-                    let (node, shard) = id;
-                    self.outputs.push_back(ReplicationOutput::Dial { node, shard });
-                }
-                LeaderLinkState::Open(conn) => {
-                    let to_subscribe = std::mem::take(&mut link.to_subscribe);
-                    if let Some(&(due, _)) = link.later.first() {
-                        self.timers.set(ReplicationTimer::Link(id.0, id.1), due);
-                    }
-                    for slot in to_subscribe {
-                        self.subscribe(replicas, id, conn, slot);
-                    }
-                }
-                LeaderLinkState::Waiting | LeaderLinkState::Dialing => {}
             }
         }
     }
 
-    fn subscribe(&mut self, replicas: &mut Replicas, id: LeaderLinkId, conn: ConnId, slot: Slot) {
+    fn subscribe(
+        &mut self,
+        core: &mut ReplicationCore,
+        repairs: &Repairs,
+        replicas: &Replicas,
+        id: LeaderLinkId,
+        conn: ConnId,
+        slot: Slot,
+    ) {
         let Some(partition) = replicas.partitions.get(slot) else { return };
         let Some(follower) = partition.follower() else { return };
         let (offset, last_epoch) = partition.position();
         let (partition, leader_epoch) = (partition.id, follower.epoch);
-        let following = &mut self.following;
-        following.last_handle = following.last_handle.checked_add(1).expect("fewer than 2^32 subscriptions");
-        let handle = Handle(following.last_handle);
-        let Some(followed) = following.followed.get_mut(&slot) else { return };
+        self.last_handle = self.last_handle.checked_add(1).expect("fewer than 2^32 subscriptions");
+        let handle = Handle(self.last_handle);
+        let Some(followed) = self.followed.get_mut(&slot) else { return };
         followed.handle = Some(handle);
-        following.by_handle.insert(handle, slot);
-        if let Some(link) = following.links.get_mut(&id) {
-            link.asked.insert(slot);
-        }
-        self.send_log_info(replicas, slot, (conn, handle));
-        if let Some(encoder) = self.encoder_for(conn) {
+        let before = self.by_handle.insert(handle, slot);
+        assert!(before.is_none(), "a handle is never used twice");
+        self.links.on_subscribed(id, slot);
+        self.send_log_info(core, repairs, replicas, slot, (conn, handle));
+        if let Some(encoder) = core.streams.encoder_for(conn) {
             let ask = Subscribe { handle, partition, leader_epoch, offset, last_epoch };
             encoder.from_follower(FromFollower::Subscribe(ask));
         }
-        self.flush_when_full(conn);
+        core.flush_when_full(conn);
     }
 
-    pub(super) fn on_link_open(&mut self, id: LeaderLinkId, conn: ConnId, hello: Hello) {
-        let is_needed = self.following.links.get(&id).is_some_and(LeaderLink::is_needed);
-        if !is_needed {
-            self.following.links.remove(&id);
-            return self.close_stream(conn, CloseReason::Superseded);
-        }
-        let bytes = self.config.stream_credit_bytes;
-        if let Some(encoder) = self.encoder_for(conn) {
+    /// Greets a leader's shard. Returns `false` if no partition needs the stream any more.
+    pub fn on_link_open(
+        &mut self,
+        core: &mut ReplicationCore,
+        id: LeaderLinkId,
+        conn: ConnId,
+        hello: Hello,
+    ) -> bool {
+        let is_needed = self.links.on_open(core, id, conn);
+        if is_needed && let Some(encoder) = core.streams.encoder_for(conn) {
             encoder.from_follower(FromFollower::Hello(hello));
-            encoder.from_follower(FromFollower::Credit { bytes });
+            encoder.from_follower(FromFollower::Credit { bytes: core.config.stream_credit_bytes });
         }
-        if let Some(link) = self.following.links.get_mut(&id) {
-            link.state = LeaderLinkState::Open(conn);
-        }
-        self.timers.cancel(ReplicationTimer::Link(id.0, id.1));
-        self.following.busy.insert(id);
+        is_needed
     }
 
     /// Handles a lost connection to a leader's shard. Schedules a reconnect, after which every partition replicated
     /// from that shard is requested again.
-    pub(super) fn on_link_lost(&mut self, id: LeaderLinkId, conn: ConnId) {
-        let following = &mut self.following;
-        let Some(link) = following.links.get_mut(&id).filter(|link| link.conn() == Some(conn)) else {
-            return;
-        };
-        let asked = std::mem::take(&mut link.asked);
-        let later = std::mem::take(&mut link.later);
-        for slot in asked.into_iter().chain(later.into_iter().map(|(_, slot)| slot)) {
-            link.to_subscribe.insert(slot);
-            if let Some(followed) = following.followed.get_mut(&slot) {
+    pub fn on_link_lost(&mut self, core: &mut ReplicationCore, id: LeaderLinkId, conn: ConnId) {
+        self.deferred_acks.remove(&conn);
+        for slot in self.links.on_lost(core, id, conn) {
+            if let Some(followed) = self.followed.get_mut(&slot) {
                 followed.is_accepted = false;
                 // An acknowledgement that was still owed is lost with the stream.
                 followed.owes_ack = false;
                 if let Some(handle) = followed.handle.take() {
-                    following.by_handle.remove(&handle);
+                    self.by_handle.remove(&handle);
                 }
             }
         }
-        link.state = LeaderLinkState::Dialing;
-        self.dial_later(id);
     }
 
-    pub(super) fn on_dial_failed(&mut self, id: LeaderLinkId) {
-        self.counters.dials_failed += 1;
-        self.dial_later(id);
-        if id.1 != ShardId(0)
-            && let Some(link) = self.following.links.get(&id).filter(|link| link.conn().is_none())
-        {
-            let later = link.later.iter().map(|&(_, slot)| slot);
-            for slot in link.to_subscribe.iter().copied().chain(later).collect::<Vec<_>>() {
+    pub fn on_dial_failed(&mut self, core: &mut ReplicationCore, repairs: &mut Repairs, id: LeaderLinkId) {
+        core.counters.dials_failed += 1;
+        self.links.dial_later(core, id);
+        if id.1 != ShardId(0) {
+            for slot in self.links.waiting(id) {
                 // The tries go on, so that a redirection back to this link is followed ever more slowly.
-                let tries = self.following.followed.get(&slot).map_or(0, |followed| followed.tries);
-                self.unfollow(slot);
+                let tries = self.followed.get(&slot).map_or(0, |followed| followed.tries);
+                self.unfollow(core, repairs, slot);
                 self.follow_over(slot, (id.0, ShardId(0)));
-                self.following.followed.entry(slot).and_modify(|followed| followed.tries = tries);
+                self.followed.entry(slot).and_modify(|followed| followed.tries = tries);
             }
         }
     }
 
-    fn dial_later(&mut self, id: LeaderLinkId) {
-        let Some(link) = self.following.links.get_mut(&id) else { return };
-        if link.state != LeaderLinkState::Dialing {
-            return;
-        }
-        link.state = LeaderLinkState::Waiting;
-        let tries = link.tries;
-        link.tries = tries.saturating_add(1);
-        let wait = self.backoff(tries);
-        self.timers.set(ReplicationTimer::Link(id.0, id.1), self.now + wait);
+    pub fn on_link_due(&mut self, core: &ReplicationCore, id: LeaderLinkId) {
+        self.links.on_due(core.now, id);
     }
+}
 
-    /// Handles a link's retry timer: redials the link, or retries the subscriptions that are due.
-    pub fn on_link_due(&mut self, id: LeaderLinkId) {
-        let now = self.now;
-        let following = &mut self.following;
-        let Some(link) = following.links.get_mut(&id) else { return };
-        if link.state == LeaderLinkState::Waiting {
-            link.state = LeaderLinkState::Idle;
-        }
-        while let Some(&(due, slot)) = link.later.first()
-            && due <= now
-        {
-            link.later.pop_first();
-            link.to_subscribe.insert(slot);
-        }
-        following.busy.insert(id);
+fn unsubscribe(core: &mut ReplicationCore, conn: ConnId, handle: Handle) {
+    if let Some(encoder) = core.streams.encoder_for(conn) {
+        encoder.from_follower(FromFollower::Unsubscribe { handle });
     }
 }

@@ -1,18 +1,23 @@
 //! What a follower does about the tombstones that its leader may have removed (rules R40, R57 and R58).
 
-use super::super::ShardReplication;
+use super::super::core::ReplicationCore;
 use super::super::log_lines::LogLineKind;
+use super::super::relinquish::{cut, ensure_marked_suspect};
+use super::super::repair::Repairs;
+use super::{Following, unsubscribe};
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
 use crate::shard::replicas::Replicas;
 use crate::stream::Handle;
 
-impl ShardReplication {
+impl Following {
     /// Takes the offset below which the leader's log may lack tombstones and markers. Returns whether the subscription
     /// goes on. Otherwise it has ended, and is made again.
     pub(super) fn on_leader_tombstones_removed(
         &mut self,
+        core: &mut ReplicationCore,
+        repairs: &mut Repairs,
         replicas: &mut Replicas,
         slot: Slot,
         (conn, handle): (ConnId, Handle),
@@ -31,13 +36,13 @@ impl ShardReplication {
             }
         }
         replicas.partitions[slot].removal.on_removed(removed);
-        let at_once = if misses_tombstones && !self.peer_supports(conn, |peer| peer.supports_veto) {
-            self.empty_stale_log(replicas, slot, removed)
-        } else if self.set_misses_tombstones(slot, misses_tombstones) {
+        let at_once = if misses_tombstones && !core.peer_supports(conn, |peer| peer.supports_veto) {
+            empty_stale_log(core, replicas, slot, removed)
+        } else if repairs.set_misses_tombstones(core, slot, misses_tombstones) {
             if misses_tombstones {
                 marks::reach(RareBranch::LogEndsStale);
                 let name = replicas.named(replicas.partitions[slot].id);
-                self.log_event(LogLineKind::Emptied, format_args!(
+                core.log_event(LogLineKind::Emptied, format_args!(
                     "{name}: copying the log anew, which ends at {end}: the leader may have removed tombstones up to {removed}"
                 ));
             }
@@ -48,30 +53,39 @@ impl ShardReplication {
         } else {
             return true;
         };
-        self.unsubscribe(conn, handle);
-        self.resubscribe(slot, at_once);
+        unsubscribe(core, conn, handle);
+        self.resubscribe(core, slot, at_once);
         false
     }
 
     /// Has the follower take no records until a checkpoint says which tombstones they lack.
     fn checkpoint_tombstone_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
         marks::reach(RareBranch::CopyLacksTombstones);
-        self.following.removal_checkpoints.insert(slot, replicas.storage.checkpoint_soon());
+        self.removal_checkpoints.insert(slot, replicas.storage.checkpoint_soon());
     }
 
-    pub(in super::super) fn awaits_removal_checkpoint(&self, replicas: &Replicas, slot: Slot) -> bool {
-        self.following
-            .removal_checkpoints
+    pub fn awaits_removal_checkpoint(&self, replicas: &Replicas, slot: Slot) -> bool {
+        self.removal_checkpoints
             .get(&slot)
             .is_some_and(|&checkpoint| !replicas.storage.has_checkpoint(checkpoint))
     }
 
+    pub fn forget_removal_checkpoint(&mut self, slot: Slot) {
+        self.removal_checkpoints.remove(&slot);
+    }
+
     /// Lets a log that ended before removed tombstones take records again, now that it is recopied. Returns `false` if it
     /// must ask again.
-    pub(in super::super) fn resume_recopied(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
+    pub fn resume_recopied(
+        &mut self,
+        core: &mut ReplicationCore,
+        repairs: &mut Repairs,
+        replicas: &mut Replicas,
+        slot: Slot,
+    ) -> bool {
         // A crash before the next checkpoint leaves the log empty.
-        if !self.ensure_marked_suspect(replicas, slot)
-            || !replicas.storage.invalidate_journal_entries(self.now, slot)
+        if !ensure_marked_suspect(core, replicas, slot)
+            || !replicas.storage.invalidate_journal_entries(core.now, slot)
         {
             return false;
         }
@@ -79,24 +93,24 @@ impl ShardReplication {
         let removal = &mut replicas.partitions[slot].removal;
         removal.on_applied(removal.removed);
         self.checkpoint_tombstone_removal(replicas, slot);
-        self.set_misses_tombstones(slot, false);
+        repairs.set_misses_tombstones(core, slot, false);
         let (conn, handle) = self.subscription(slot).expect("the log was recopied from its leader");
-        self.unsubscribe(conn, handle);
-        self.resubscribe(slot, false);
+        unsubscribe(core, conn, handle);
+        self.resubscribe(core, slot, false);
         true
     }
+}
 
-    /// Empties a stale log whose leader is too old to wait for its recopying. Returns whether it did.
-    fn empty_stale_log(&mut self, replicas: &mut Replicas, slot: Slot, removed: Offset) -> bool {
-        let partition = &replicas.partitions[slot];
-        let (id, start, end) = (partition.id, partition.log_start(), partition.log_end());
-        if !self.ensure_marked_suspect(replicas, slot) || !self.cut(replicas, slot, start) {
-            return false;
-        }
-        let name = replicas.named(id);
-        self.log_event(LogLineKind::Emptied, format_args!(
-            "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {removed}"
-        ));
-        true
+/// Empties a stale log whose leader is too old to wait for its recopying. Returns whether it did.
+fn empty_stale_log(core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot, removed: Offset) -> bool {
+    let partition = &replicas.partitions[slot];
+    let (id, start, end) = (partition.id, partition.log_start(), partition.log_end());
+    if !ensure_marked_suspect(core, replicas, slot) || !cut(core, replicas, slot, start) {
+        return false;
     }
+    let name = replicas.named(id);
+    core.log_event(LogLineKind::Emptied, format_args!(
+        "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {removed}"
+    ));
+    true
 }

@@ -3,13 +3,16 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use super::super::core::ReplicationCore;
 use super::super::fill::fill;
-use super::super::{ReplicationTimer, ShardReplication};
+use super::super::supplying::SUPPLY_BYTES;
+use super::super::timer::ReplicationTimer;
+use super::{Repairs, Suppliers};
 use crate::batch;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{RepairRead, Replicas};
 use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage, ReplicaLogInfo};
 
 /// How long a replica may take to answer.
@@ -29,23 +32,39 @@ pub(super) struct RepairFetch {
     resumes: Offset,
 }
 
-impl ShardReplication {
-    pub(super) fn on_range_needed(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
-        let Some(partition) = replicas.partitions.get(slot) else { return };
-        let candidate = self.candidacies.all.get(&slot).filter(|candidate| candidate.is_best);
-        let answers = candidate.into_iter().flat_map(|candidate| &candidate.answers);
-        let mut others: Vec<_> = self.log_infos(slot).map(|(of, log)| ((of.conn, of.handle), log)).collect();
-        others.extend(
-            answers.filter_map(|answer| Some(((answer.conn, answer.asked.handle), answer.log_info?))),
-        );
+/// A range that no replica has supplied. It goes to [`Repairs::give_up`], unless the log is truncated before it.
+pub(in super::super) struct MissingRange {
+    pub slot: Slot,
+    pub range: Range<Offset>,
+    /// Whether all other replicas have said that they lack it.
+    pub covers_all_replicas: bool,
+    resumes: Offset,
+}
+
+impl Repairs {
+    #[must_use]
+    pub fn on_range_needed(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &mut Replicas,
+        slot: Slot,
+        range: Range<Offset>,
+        suppliers: Suppliers<'_>,
+    ) -> Option<MissingRange> {
+        let Suppliers { leader, leading, candidacies } = suppliers;
+        let partition = replicas.partitions.get(slot)?;
+        let is_best = candidacies.is_best(slot);
+        let answers = candidacies.answers(slot).iter().filter(|_| is_best);
+        let mut others: Vec<_> =
+            leading.log_infos(slot).map(|(of, log)| ((of.conn, of.handle), log)).collect();
+        others.extend(answers.filter_map(|answer| Some((answer.id(), answer.log_info?))));
         let is_stale = |log: &ReplicaLogInfo| log.is_stale || log.log_end < partition.removal.removed;
         others.sort_by_key(|(_, log)| (!is_stale(log), !log.has_holes, log.is_proven));
         let stale = others.iter().filter(|(_, log)| is_stale(log)).count();
-        let sources: Vec<_> =
-            others.into_iter().map(|(source, _)| source).chain(self.subscription(slot)).collect();
-        let is_elected = candidate.is_some() || partition.is_leader();
-        let covers_all_replicas = is_elected && sources.len() == self.candidacies.others(slot).count();
-        let Some(job) = &mut self.repairs.job else { return };
+        let sources: Vec<_> = others.into_iter().map(|(source, _)| source).chain(leader).collect();
+        let is_elected = is_best || partition.is_leader();
+        let covers_all_replicas = is_elected && sources.len() == candidacies.others(slot).count();
+        let job = self.job.as_mut()?;
         job.fetch = Some(RepairFetch {
             resumes: range.end,
             range: range.clone(),
@@ -54,19 +73,16 @@ impl ShardReplication {
             covers_all_replicas,
         });
         if job.is_aside {
-            self.read_aside(replicas, slot, range);
-        } else {
-            self.ask_next(replicas);
+            read_aside(replicas, slot, range);
+            return None;
         }
+        self.ask_next(core, replicas)
     }
 
-    fn ask_next(&mut self, replicas: &mut Replicas) {
-        let Some((slot, fetch)) =
-            self.repairs.job.as_ref().and_then(|job| Some((job.slot, job.fetch.as_ref()?)))
-        else {
-            return;
-        };
-        let Some(partition) = replicas.partitions.get(slot) else { return };
+    fn ask_next(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas) -> Option<MissingRange> {
+        let job = self.job.as_ref()?;
+        let (slot, fetch) = (job.slot, job.fetch.as_ref()?);
+        let partition = replicas.partitions.get(slot)?;
         // A deleted key may come back with a stale log's records, so they are taken only if no other copy is left.
         let may_ask = fetch.covers_all_replicas || fetch.sources.len() > fetch.stale;
         let Some(&(conn, handle)) = fetch.sources.last().filter(|_| may_ask) else {
@@ -79,51 +95,55 @@ impl ShardReplication {
         let forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten.max(unseen));
         let anchor = partition.epoch_of(to).filter(|_| to < partition.log_end());
         let want = RangeRequest { from, to, cleaned: replicas.storage.cleaned(slot).max(forgotten), anchor };
-        match self.encoder_for(conn) {
+        match core.streams.encoder_for(conn) {
             Some(encoder) => {
                 encoder.repair(handle, RepairMessage::RangeRequest(want));
-                self.timers.set(ReplicationTimer::RangeRequest, self.now + RESPONSE_TIMEOUT);
+                core.timers.set(ReplicationTimer::RangeRequest, core.now + RESPONSE_TIMEOUT);
+                None
             }
-            None => self.on_range_timeout(replicas),
+            None => self.on_range_timeout(core, replicas),
         }
     }
 
-    pub(in super::super) fn on_range_timeout(&mut self, replicas: &mut Replicas) {
-        // The rest after a repair in vain spares the disk, which was idle during the wait.
-        if let Some(job) = &mut self.repairs.job {
-            job.began = (job.began + RESPONSE_TIMEOUT).min(self.now);
-        }
-        if let Some(fetch) = self.repairs.job.as_mut().and_then(|job| job.fetch.as_mut()) {
-            fetch.sources.pop();
-            fetch.covers_all_replicas = false;
-            self.ask_next(replicas);
-        }
-    }
-
-    pub(in super::super) fn on_range_response(
+    #[must_use]
+    pub fn on_range_timeout(
         &mut self,
+        core: &mut ReplicationCore,
+        replicas: &mut Replicas,
+    ) -> Option<MissingRange> {
+        let job = self.job.as_mut()?;
+        // The rest after a repair in vain spares the disk, which was idle during the wait.
+        job.began = (job.began + RESPONSE_TIMEOUT).min(core.now);
+        let fetch = job.fetch.as_mut()?;
+        fetch.sources.pop();
+        fetch.covers_all_replicas = false;
+        self.ask_next(core, replicas)
+    }
+
+    #[must_use]
+    pub fn on_range_response(
+        &mut self,
+        core: &mut ReplicationCore,
         replicas: &mut Replicas,
         source: (ConnId, Handle),
         supply: RangeResponse,
-    ) {
-        let Some(job) = self.repairs.job.as_mut().filter(|job| replicas.partitions.get(job.slot).is_some())
-        else {
-            return;
-        };
+    ) -> Option<MissingRange> {
+        let job = self.job.as_mut().filter(|job| replicas.partitions.get(job.slot).is_some())?;
         let is_asked = |fetch: &&mut RepairFetch| {
             fetch.sources.last() == Some(&source) && fetch.range.start == supply.from
         };
-        let Some(fetch) = job.fetch.as_mut().filter(is_asked) else { return };
-        self.timers.cancel(ReplicationTimer::RangeRequest);
+        let fetch = job.fetch.as_mut().filter(is_asked)?;
+        core.timers.cancel(ReplicationTimer::RangeRequest);
         if supply.log_start > supply.from {
             let start = supply.log_start.min(fetch.range.end);
-            return self.take_as_deleted(replicas, start);
+            self.take_as_deleted(replicas, start);
+            return None;
         }
         if supply.batches.is_empty() {
             fetch.sources.pop();
             fetch.resumes = fetch.resumes.min(supply.resumes.max(supply.from.plus(1)));
             fetch.covers_all_replicas &= supply.resumes > supply.from;
-            return self.ask_next(replicas);
+            return self.ask_next(core, replicas);
         }
         let mut rest = &supply.batches[..];
         while let Ok(header) = batch::parse_header(rest)
@@ -134,7 +154,7 @@ impl ShardReplication {
         }
         job.fetch = None;
         marks::reach(RareBranch::RepairSupplied);
-        self.repairs.counts.fetched_bytes += supply.batches.len() as u64;
+        self.counts.fetched_bytes += supply.batches.len() as u64;
         if let Err(error) = replicas.storage.supply(supply.batches) {
             let name = replicas.named(replicas.partitions[job.slot].id);
             tracing::warn!(
@@ -144,33 +164,40 @@ impl ShardReplication {
             job.is_given_up = true;
             replicas.storage.cancel_rewrite();
         }
+        None
     }
 
     /// Ends the repair of a hole whose offsets before `start` turn out to be deleted.
     fn take_as_deleted(&mut self, replicas: &mut Replicas, start: Offset) {
-        let job = self.repairs.job.as_mut().expect("the caller found it");
+        let job = self.job.as_mut().expect("the caller found it");
         job.fetch = None;
         job.is_given_up = start > replicas.partitions[job.slot].log_start()
             && !replicas.adopt_peer_log_start(job.slot, start);
         replicas.storage.cancel_rewrite();
     }
 
-    fn on_range_unavailable(&mut self, replicas: &mut Replicas) {
-        let job = self.repairs.job.as_mut().expect("the caller found it");
+    fn on_range_unavailable(&mut self, replicas: &mut Replicas) -> Option<MissingRange> {
+        let job = self.job.as_mut().expect("the caller found it");
         let (slot, RepairFetch { range, covers_all_replicas, resumes, .. }) =
             (job.slot, job.fetch.take().expect("it asked"));
         // Reads get these offsets from the bucket once the log starts after them.
         let uploaded = replicas.partitions[slot].tiered.as_ref().map(|tiered| tiered.end.min(range.end));
         if let Some(end) = uploaded.filter(|end| *end > range.start) {
-            return self.take_as_deleted(replicas, end);
+            self.take_as_deleted(replicas, end);
+            return None;
         }
-        if covers_all_replicas && self.truncate_uncommitted(replicas, slot, range.start) {
-            return replicas.storage.cancel_rewrite();
-        }
-        let job = self.repairs.job.as_mut().expect("the caller found it");
+        Some(MissingRange { slot, range, covers_all_replicas, resumes })
+    }
+
+    /// Ends the segment without the range, or with fillers for it if an operator has accepted its loss.
+    pub fn give_up(&mut self, replicas: &mut Replicas, missing: MissingRange) {
+        let MissingRange { slot, range, covers_all_replicas, resumes } = missing;
+        let job = self.job.as_mut().expect("a job has asked for the range");
+        assert_eq!(job.slot, slot, "the range is that of the segment in progress");
+        assert!(job.fetch.is_none(), "no replica is still being asked");
         let partition = &replicas.partitions[slot];
         let is_start_unknown = replicas.storage.damage(slot).is_some_and(|damage| damage.is_start_unknown);
-        let repair = self.repairs.all.get_mut(&slot);
+        let repair = self.all.get_mut(&slot);
         if covers_all_replicas && is_start_unknown && range.start == partition.log_start() {
             return self.take_as_deleted(replicas, resumes);
         }
@@ -182,21 +209,26 @@ impl ShardReplication {
                 range.start,
                 resumes.0 - 1
             );
-            self.repairs.counts.lost_offsets += resumes.0 - range.start.0;
-            return self.supply_empty_batches(replicas, slot, range.start..resumes);
+            self.counts.lost_offsets += resumes.0 - range.start.0;
+            return supply_empty_batches(replicas, slot, range.start..resumes);
         }
         repair.into_iter().filter(|_| covers_all_replicas).for_each(|repair| repair.on_no_source());
         job.is_given_up = true;
         replicas.storage.cancel_rewrite();
     }
+}
 
-    /// Supplies batches without records for `range`.
-    pub(super) fn supply_empty_batches(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
-        let (partition, mut fillers) = (&replicas.partitions[slot], Vec::new());
-        let epoch = partition.epoch_of(range.end).unwrap_or_default();
-        fill(partition, range.start, range.end, epoch, &mut fillers);
-        if replicas.storage.supply(fillers.concat().into()).is_err() {
-            replicas.storage.cancel_rewrite();
-        }
+/// Supplies batches without records for `range`.
+pub(super) fn supply_empty_batches(replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
+    let (partition, mut fillers) = (&replicas.partitions[slot], Vec::new());
+    let epoch = partition.epoch_of(range.end).unwrap_or_default();
+    fill(partition, range.start, range.end, epoch, &mut fillers);
+    if replicas.storage.supply(fillers.concat().into()).is_err() {
+        replicas.storage.cancel_rewrite();
     }
+}
+
+fn read_aside(replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
+    let log_end = replicas.partitions[slot].log_end();
+    replicas.read_for_repair(slot, range.start..log_end, SUPPLY_BYTES, RepairRead::Aside(range.start));
 }

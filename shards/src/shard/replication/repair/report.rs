@@ -1,6 +1,8 @@
 //! Tells operators what is damaged, and how far its repair is.
 
-use super::super::ShardReplication;
+use super::super::candidacy::Candidacies;
+use super::super::leading::Leading;
+use super::Repairs;
 use crate::ids::{NodeId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
@@ -10,11 +12,10 @@ use crate::shard::replicas::Replicas;
 /// The most holes of one replica that are reported.
 const HOLES_LISTED_MAX: usize = 16;
 
-impl ShardReplication {
+impl Repairs {
     /// Logs a replica's holes if there are more than the last time.
     pub(super) fn log_damage(&mut self, replicas: &Replicas, slot: Slot) {
-        let (Some(repair), Some(damage)) = (self.repairs.all.get_mut(&slot), replicas.storage.damage(slot))
-        else {
+        let (Some(repair), Some(damage)) = (self.all.get_mut(&slot), replicas.storage.damage(slot)) else {
             return;
         };
         // Without a checkpoint, each log that has deleted records begins with a hole.
@@ -34,60 +35,61 @@ impl ShardReplication {
         }
     }
 
-    pub(in super::super) fn on_unrepairable(&mut self, replicas: &mut Replicas, slot: Slot) {
-        if !std::mem::replace(&mut replicas.partitions[slot].repairability.is_unrepairable, true) {
-            tracing::error!("{}: {}", replicas.named(replicas.partitions[slot].id), replicas.loss(slot));
-        }
-    }
-
-    pub fn repair_stats(&self, replicas: &Replicas) -> RepairStats {
+    pub fn stats(&self, leading: &Leading, candidacies: &Candidacies, replicas: &Replicas) -> RepairStats {
         let (checks_left, scrubbed_bytes) = replicas.storage.scrub_progress();
-        let mut stats = RepairStats { checks_left, scrubbed_bytes, ..self.repairs.counts.clone() };
-        let mut slots: Vec<Slot> =
-            replicas.storage.damaged().chain(self.repairs.all.keys().copied()).collect();
-        slots.extend(self.candidacies.all.keys());
+        let mut stats = RepairStats { checks_left, scrubbed_bytes, ..self.counts.clone() };
+        let candidates = candidacies.slots();
+        let mut slots: Vec<Slot> = replicas.storage.damaged().chain(self.all.keys().copied()).collect();
+        slots.extend(&candidates);
         slots.sort_unstable();
         slots.dedup();
         slots.retain(|&slot| replicas.partitions.get(slot).is_some());
         let is_damaged = |slot: &Slot| {
             replicas.storage.damage(*slot).is_some()
-                || self.repairs.all.contains_key(slot)
+                || self.all.contains_key(slot)
                 || replicas.is_unrepairable(*slot)
         };
         stats.damaged_replicas = slots.iter().filter(|slot| is_damaged(slot)).count() as u64;
         stats.unrepairable_replicas =
             slots.iter().filter(|&&slot| replicas.is_unrepairable(slot)).count() as u64;
-        stats.comparing = self.candidacies.all.len() as u64;
-        slots.sort_by_key(|slot| (!replicas.is_unrepairable(*slot), !is_damaged(slot)));
-        stats.replicas =
-            slots.into_iter().take(DAMAGED_LISTED_MAX).map(|slot| self.describe(replicas, slot)).collect();
+        stats.comparing = candidates.len() as u64;
+        slots.sort_unstable_by_key(|slot| (!replicas.is_unrepairable(*slot), !is_damaged(slot), *slot));
+        stats.replicas = slots
+            .into_iter()
+            .take(DAMAGED_LISTED_MAX)
+            .map(|slot| describe(leading, candidacies, replicas, slot))
+            .collect();
         stats
     }
+}
 
-    fn describe(&self, replicas: &Replicas, slot: Slot) -> DamagedReplica {
-        let (partition, damage) = (&replicas.partitions[slot], replicas.storage.damage(slot));
-        let candidate = self.candidacies.all.get(&slot);
-        let state = match replicas.storage.rewrite_progress() {
-            _ if replicas.is_unrepairable(slot) => RepairState::Unrepairable,
-            Some((of, percent)) if of == slot => RepairState::Rewriting { percent },
-            _ if candidate.is_some_and(|candidate| !candidate.is_best) => RepairState::Comparing,
-            _ if damage.and_then(|damage| damage.hole_from(Offset::ZERO)).is_some() => RepairState::Waiting,
-            _ if partition.derived_end().is_some() => RepairState::Rereading,
-            _ => RepairState::Waiting,
-        };
-        let is_heard = |node: &NodeId| {
-            self.log_infos(slot).any(|(of, _)| of.node == *node)
-                || candidate
-                    .is_some_and(|candidate| candidate.answers.iter().any(|answer| answer.node == *node))
-        };
-        let leader =
-            partition.follower().map(|follower| follower.leader).filter(|_| state == RepairState::Waiting);
-        DamagedReplica {
-            partition: partition.id,
-            holes: damage.iter().flat_map(|damage| &damage.holes).take(HOLES_LISTED_MAX).cloned().collect(),
-            lost_from: damage.is_some_and(|damage| damage.is_tail_suspect).then(|| partition.log_end()),
-            state,
-            waits_for: self.candidacies.others(slot).filter(|node| !is_heard(node)).chain(leader).collect(),
-        }
+pub(in super::super) fn on_unrepairable(replicas: &mut Replicas, slot: Slot) {
+    if !std::mem::replace(&mut replicas.partitions[slot].repairability.is_unrepairable, true) {
+        tracing::error!("{}: {}", replicas.named(replicas.partitions[slot].id), replicas.loss(slot));
+    }
+}
+
+fn describe(leading: &Leading, candidacies: &Candidacies, replicas: &Replicas, slot: Slot) -> DamagedReplica {
+    let (partition, damage) = (&replicas.partitions[slot], replicas.storage.damage(slot));
+    let state = match replicas.storage.rewrite_progress() {
+        _ if replicas.is_unrepairable(slot) => RepairState::Unrepairable,
+        Some((of, percent)) if of == slot => RepairState::Rewriting { percent },
+        _ if candidacies.is_candidate(slot) && !candidacies.is_best(slot) => RepairState::Comparing,
+        _ if damage.and_then(|damage| damage.hole_from(Offset::ZERO)).is_some() => RepairState::Waiting,
+        _ if partition.derived_end().is_some() => RepairState::Rereading,
+        _ => RepairState::Waiting,
+    };
+    let is_heard = |node: &NodeId| {
+        leading.log_infos(slot).any(|(of, _)| of.node == *node)
+            || candidacies.answers(slot).iter().any(|answer| answer.node == *node)
+    };
+    let leader =
+        partition.follower().map(|follower| follower.leader).filter(|_| state == RepairState::Waiting);
+    DamagedReplica {
+        partition: partition.id,
+        holes: damage.iter().flat_map(|damage| &damage.holes).take(HOLES_LISTED_MAX).cloned().collect(),
+        lost_from: damage.is_some_and(|damage| damage.is_tail_suspect).then(|| partition.log_end()),
+        state,
+        waits_for: candidacies.others(slot).filter(|node| !is_heard(node)).chain(leader).collect(),
     }
 }

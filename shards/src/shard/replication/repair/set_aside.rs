@@ -4,20 +4,42 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::super::ShardReplication;
-use super::RepairJob;
-use super::supplying::{SUPPLY_BYTES, wanted};
+use super::super::core::ReplicationCore;
+use super::super::relinquish::ensure_marked_suspect;
+use super::super::supplying::wanted;
+use super::fetching::supply_empty_batches;
+use super::{RepairJob, Repairs};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::log::storage::ReadFault;
 use crate::marks::{self, RareBranch};
-use crate::shard::replicas::{RepairRead, Replicas};
+use crate::shard::replicas::Replicas;
 use crate::stream::RangeRequest;
 
-impl ShardReplication {
-    /// Returns whether the records from `from` on are set aside. If not, it begins that. The history of `epoch` lacks them.
-    pub(in super::super) fn ensure_set_aside(
+impl Repairs {
+    /// Returns whether the records from `kept` on may go, which the history of leader epoch `epoch` does not have.
+    pub fn may_truncate(
         &mut self,
+        core: &ReplicationCore,
+        replicas: &mut Replicas,
+        slot: Slot,
+        kept: Offset,
+        epoch: LeaderEpoch,
+    ) -> bool {
+        let partition = &replicas.partitions[slot];
+        let kept = kept.max(partition.log_start());
+        if kept >= partition.high_watermark() || !core.peers.compare_logs() {
+            return true;
+        }
+        ensure_marked_suspect(core, replicas, slot)
+            && (!replicas.has_committed_from(slot, kept)
+                || self.ensure_set_aside(core, replicas, slot, kept, epoch))
+    }
+
+    /// Returns whether the records from `from` on are set aside. If not, it begins that. The history of `epoch` lacks them.
+    fn ensure_set_aside(
+        &mut self,
+        core: &ReplicationCore,
         replicas: &mut Replicas,
         slot: Slot,
         from: Offset,
@@ -28,15 +50,15 @@ impl ShardReplication {
         let committed = from..partition.log_end();
         // The file begins with a whole batch, and another history may end within that.
         let covers = |done: &Range<Offset>| done.start <= from && done.end == committed.end;
-        if self.repairs.set_aside.get(&slot).is_some_and(covers) {
-            self.repairs.set_aside.remove(&slot);
+        if self.set_aside.get(&slot).is_some_and(covers) {
+            self.set_aside.remove(&slot);
             return true;
         }
-        if self.repairs.job.is_none()
+        if self.job.is_none()
             && let Some(folder) = replicas.storage.begin_set_aside(slot, committed.clone(), epoch)
         {
             marks::reach(RareBranch::SetAside);
-            self.repairs.job = Some(RepairJob::new(slot, self.now, true));
+            self.set_job(RepairJob::new(slot, core.now, true));
             tracing::error!(
                 "{}: the leader lacks committed records; the offsets {} to {} are written to partitions/{folder} before \
                  they are truncated; `highwater log set-aside export` writes them into a topic",
@@ -48,19 +70,14 @@ impl ShardReplication {
         false
     }
 
-    pub(super) fn read_aside(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
-        let log_end = replicas.partitions[slot].log_end();
-        replicas.read_for_repair(slot, range.start..log_end, SUPPLY_BYTES, RepairRead::Aside(range.start));
-    }
-
-    pub(super) fn on_aside_read(
+    pub fn on_aside_read(
         &mut self,
         replicas: &mut Replicas,
         slot: Slot,
         from: Offset,
         result: Result<Vec<Bytes>, ReadFault>,
     ) {
-        let job = self.repairs.job.as_mut().filter(|job| job.slot == slot && job.is_aside);
+        let job = self.job.as_mut().filter(|job| job.slot == slot && job.is_aside);
         let Some(fetch) = job.and_then(|job| job.fetch.take_if(|fetch| fetch.range.start == from)) else {
             return;
         };
@@ -73,9 +90,9 @@ impl ShardReplication {
                 }
             }
             Err(ReadFault::Hole { to: resumes, .. }) => {
-                self.supply_empty_batches(replicas, slot, from..resumes.min(to))
+                supply_empty_batches(replicas, slot, from..resumes.min(to))
             }
-            _ => self.supply_empty_batches(replicas, slot, from..to),
+            _ => supply_empty_batches(replicas, slot, from..to),
         }
     }
 
@@ -88,8 +105,8 @@ impl ShardReplication {
     ) {
         let Some(partition) = replicas.partitions.get(slot) else { return };
         if is_done {
-            self.repairs.counts.set_aside_offsets += range.end.0 - range.start.0;
-            self.repairs.set_aside.insert(slot, range.start.max(partition.log_start())..range.end);
+            self.counts.set_aside_offsets += range.end.0 - range.start.0;
+            self.set_aside.insert(slot, range.start.max(partition.log_start())..range.end);
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! The replica keeps its leader epoch, its ISR and what it knows of its followers. To them, a handoff is a redirection.
 
+use super::super::following::LeaderLinkId;
 use super::ShardReplication;
-use super::following::LeaderLinkId;
 use crate::ids::ShardId;
 use crate::log::Slot;
 use crate::mail::Assignment;
@@ -21,48 +21,51 @@ impl ShardReplication {
     /// Returns why the replica cannot leave the shard now.
     pub fn obstacle(&self, replicas: &Replicas, slot: Slot) -> Option<&'static str> {
         let partition = &replicas.partitions[slot];
-        if self.is_in_repair(slot) || partition.derived_end().is_some() || partition.trust.is_suspect() {
+        if self.repairs.is_in_repair(slot)
+            || partition.derived_end().is_some()
+            || partition.trust.is_suspect()
+        {
             Some("it is being repaired")
-        } else if self.awaits_removal_checkpoint(replicas, slot) {
+        } else if self.following.awaits_removal_checkpoint(replicas, slot) {
             Some("it waits for a checkpoint")
-        } else if self.candidacies.all.contains_key(&slot) {
+        } else if self.candidacies.is_candidate(slot) {
             Some("it is comparing its log with the other replicas")
         } else if self.drains.has(slot) {
             Some("its leader is about to change")
         } else {
-            self.has_stalled_disk().then_some("the disk stands still")
+            self.stalls.has_stalled_disk().then_some("the disk stands still")
         }
     }
 
     /// Keeps other nodes from changing the replica's log. A leader still serves the followers that it has.
     pub fn freeze(&mut self, slot: Slot) -> ReplicationRole {
-        self.frozen = Some(slot);
-        let follows = self.link_of(slot);
-        self.unfollow(slot);
-        ReplicationRole { leads: self.candidacies.leads.get(&slot).cloned(), follows }
+        self.leading.set_frozen(Some(slot));
+        let follows = self.following.link_of(slot);
+        self.following.unfollow(&mut self.core, &mut self.repairs, slot);
+        ReplicationRole { leads: self.candidacies.assignment(slot).cloned(), follows }
     }
 
     /// Lets a replica that was frozen here go on.
     pub fn thaw(&mut self, slot: Slot, role: &ReplicationRole) {
-        self.frozen = None;
-        role.follows.into_iter().for_each(|link| self.follow_over(slot, link));
+        self.leading.set_frozen(None);
+        role.follows.into_iter().for_each(|link| self.following.follow_over(slot, link));
     }
 
     pub fn detach(&mut self, slot: Slot, to: ShardId) {
-        self.frozen = None;
-        self.candidacies.leads.remove(&slot);
-        self.forget_repair(slot);
-        self.following.removal_checkpoints.remove(&slot);
-        self.end_subscriptions(slot, Refusal::Moved { shard: to });
+        self.leading.set_frozen(None);
+        self.candidacies.detach(slot);
+        self.repairs.forget(&mut self.core, slot);
+        self.following.forget_removal_checkpoint(slot);
+        self.leading.end_subscriptions(&mut self.core, slot, Refusal::Moved { shard: to });
     }
 
     pub fn attach(&mut self, replicas: &mut Replicas, slot: Slot, role: ReplicationRole) {
-        self.candidacies.leads.extend(role.leads.map(|assignment| (slot, assignment)));
-        role.follows.into_iter().for_each(|link| self.follow_over(slot, link));
+        self.candidacies.attach(slot, role.leads);
+        role.follows.into_iter().for_each(|link| self.following.follow_over(slot, link));
         let partition = &mut replicas.partitions[slot];
         if partition.is_leader() {
             partition.set_resigning(false);
-            self.nodes.iter().for_each(|(&node, status)| partition.forget_before(node, status.epoch));
+            self.core.peers.forget_earlier_incarnations(partition);
             self.begin_to_lead(replicas, slot);
         }
     }

@@ -1,0 +1,239 @@
+//! Applies partition assignments, and updates pending requests and subscriptions when a replica's role changes.
+
+use super::super::JOIN_RETRY;
+use super::super::candidacy::{Decision, Victory};
+use super::super::epoch_boundaries::request_epochs_if_unconfirmed;
+use super::super::follower_health::FollowerHealth;
+use super::super::history::continue_history;
+use super::super::in_sync::arm_lag_check;
+use super::super::repair::on_unrepairable;
+use super::super::timer::ReplicationTimer;
+use super::ShardReplication;
+
+use crate::ids::{Offset, PartitionId};
+use crate::log::Slot;
+use crate::log::journal::Marker;
+use crate::mail::{Assignment, Durability};
+use crate::partition::AssignmentEffect;
+use crate::partition::trust::TrustTransition;
+use crate::shard::replicas::Replicas;
+use crate::stream::Refusal;
+
+impl ShardReplication {
+    pub fn assign_all(&mut self, replicas: &mut Replicas, assignments: &[Assignment]) {
+        let has_lost_logs = replicas.storage.take_lost_logs();
+        for assignment in assignments {
+            let is_new = replicas.storage.slot(assignment.partition).is_none();
+            let slot = replicas.storage.open(assignment.partition);
+            if is_new && has_lost_logs {
+                replicas.storage.mark_tail_suspect(slot, true);
+            }
+            self.assign(replicas, slot, assignment);
+        }
+        self.candidacies.forget_announced();
+        self.drains.forget_announced();
+    }
+
+    fn assign(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
+        replicas.storage.configure(slot, &assignment.config.log);
+        let partition = replicas.partitions.get_or_new(slot, assignment.partition);
+        if assignment.partition_epoch < partition.partition_epoch() {
+            return;
+        }
+        let begins_to_flush = (partition.durability(), assignment.config.durability)
+            == (Durability::Replicated, Durability::Fsync);
+        let compared = std::mem::replace(
+            &mut partition.compares,
+            self.core.peers.all_support_repair(&assignment.replicas),
+        );
+        if partition.compares && !compared {
+            // A job from before would remove tombstones and markers that the other replicas are not told of (rule R39).
+            replicas.storage.cancel_compaction_of(slot);
+        }
+        self.candidacies.apply_announced(assignment.partition, partition);
+        replicas.distrust_if_tail_suspect(slot);
+        replicas.learn_history(slot);
+        let awaits_history = self.history_waits.is_waiting(slot, assignment.leader_epoch);
+        if self.candidacies.update(&mut self.core, replicas, slot, assignment, awaits_history) {
+            self.go_offline(replicas, slot, assignment.clone());
+            self.decide(replicas, slot);
+        } else {
+            self.take_role(replicas, slot, assignment);
+        }
+        if begins_to_flush {
+            replicas.storage.flush_soon();
+        }
+        let health = FollowerHealth::new(&self.leading, &self.stalls);
+        self.drains.update(&mut self.core, health, replicas, slot, assignment);
+    }
+
+    pub(super) fn retry_continue_history(&mut self, replicas: &mut Replicas, slot: Slot) {
+        if let Some(assignment) =
+            self.history_waits.end(slot).filter(|_| replicas.partitions.get(slot).is_some())
+        {
+            self.take_role(replicas, slot, &assignment);
+        }
+    }
+
+    /// Lets a candidate lead or pass the lead on, if it has heard enough.
+    pub(super) fn decide(&mut self, replicas: &mut Replicas, slot: Slot) {
+        let voters = match self.candidacies.decide(&mut self.core, replicas, slot) {
+            Decision::Pending => return,
+            Decision::Stuck => return on_unrepairable(replicas, slot),
+            Decision::Best(voters) => voters,
+        };
+        if self.request_epochs(replicas, slot) {
+            return;
+        }
+        match self.candidacies.win(&mut self.core, replicas, slot, &voters) {
+            Victory::Revoked => self.decide(replicas, slot),
+            Victory::AwaitsRepair => self.repairs.wake(&mut self.core, replicas, slot),
+            Victory::Leads(assignment, answers) => {
+                self.take_role(replicas, slot, &assignment);
+                for answer in answers {
+                    if let Err(error) =
+                        self.on_subscribe(replicas, answer.conn, &answer.asked, answer.log_info)
+                    {
+                        self.on_bad_peer(answer.conn, error);
+                    }
+                }
+            }
+        }
+    }
+
+    pub(super) fn decide_all(&mut self, replicas: &mut Replicas) {
+        for slot in self.candidacies.slots() {
+            self.decide(replicas, slot);
+        }
+    }
+
+    /// Returns whether the replica waits for another one's leader epochs.
+    pub(super) fn request_epochs(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
+        let (answers, leader) = (self.candidacies.answers(slot), self.following.subscription(slot));
+        request_epochs_if_unconfirmed(&mut self.core, replicas, slot, answers, leader)
+    }
+
+    /// Has an elected replica serve nothing for now.
+    pub(super) fn go_offline(&mut self, replicas: &mut Replicas, slot: Slot, assignment: Assignment) {
+        self.take_role(replicas, slot, &Assignment { leader: None, ..assignment });
+    }
+
+    fn take_role(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
+        self.history_waits.end(slot);
+        if replicas.partitions[slot].would_become_leader(assignment)
+            && !continue_history(&mut self.core, &mut self.repairs, replicas, slot, assignment.leader_epoch)
+        {
+            self.go_offline(replicas, slot, assignment.clone());
+            return self.history_waits.begin(&mut self.core, slot, assignment.clone());
+        }
+        match replicas.partitions[slot].assign(replicas.now, assignment) {
+            AssignmentEffect::Stale => return,
+            AssignmentEffect::Leading => {
+                self.leading.unsubscribe_removed_replicas(&mut self.core, replicas, slot);
+                self.begin_to_lead(replicas, slot);
+            }
+            AssignmentEffect::LeadingAnew => {
+                replicas.change_trust(slot, TrustTransition::Won);
+                self.following.unfollow(&mut self.core, &mut self.repairs, slot);
+                replicas.storage.confirm_epochs(slot);
+                replicas.refuse_waiters(slot);
+                self.leading.end_subscriptions(&mut self.core, slot, Refusal::FencedEpoch);
+                self.join_as_leader(replicas, slot);
+                self.begin_to_lead(replicas, slot);
+            }
+            // The durability setting may have changed, and with it the end of the log that counts as acknowledged.
+            AssignmentEffect::Following => replicas.progressed.push(slot),
+            AssignmentEffect::FollowingAnew => {
+                replicas.change_trust(slot, TrustTransition::Follows);
+                self.end_role(replicas, slot);
+                self.following.follow(&mut self.core, &mut self.repairs, replicas, slot);
+            }
+            AssignmentEffect::NotLeading => {
+                self.following.unfollow(&mut self.core, &mut self.repairs, slot);
+                self.end_role(replicas, slot);
+            }
+        }
+        replicas.finish_deletions();
+        replicas.storage.on_removable(slot);
+        self.repairs.wake(&mut self.core, replicas, slot);
+    }
+
+    /// Completes the pending requests that are now satisfied, and proposes an ISR change if necessary. Call this when
+    /// committed metadata makes this replica the leader, or confirms it as the leader.
+    pub(super) fn begin_to_lead(&mut self, replicas: &mut Replicas, slot: Slot) {
+        replicas.settle(slot);
+        if replicas.partitions[slot].in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
+            arm_lag_check(&mut self.core);
+            self.maybe_expand_isr(replicas, slot);
+        } else if replicas.partitions[slot].owes_confirmation() {
+            self.maybe_expand_isr(replicas, slot);
+        }
+    }
+
+    /// Ends this replica's work as leader: fails pending produce requests, wakes pending fetch requests, and ends the
+    /// followers' subscriptions.
+    fn end_role(&mut self, replicas: &mut Replicas, slot: Slot) {
+        replicas.refuse_waiters(slot);
+        replicas.wake_watchers(slot);
+        self.leading.end_subscriptions(&mut self.core, slot, Refusal::NotLeader);
+    }
+
+    /// Removes a partition that is no longer assigned to this node, and deletes its records.
+    ///
+    /// During shutdown, nothing is deleted. The partition may be assigned to this node again after the restart, so the
+    /// final checkpoint must contain all of it. If the partition is still unassigned after the restart, its log is
+    /// removed then.
+    pub fn unassign(&mut self, replicas: &mut Replicas, id: PartitionId) {
+        if replicas.is_stopping {
+            return;
+        }
+        let Some(slot) = replicas.storage.slot(id) else { return };
+        self.following.unfollow(&mut self.core, &mut self.repairs, slot);
+        self.end_role(replicas, slot);
+        self.candidacies.end(&mut self.core, replicas, slot);
+        self.drains.end(&mut self.core, replicas, slot);
+        self.repairs.forget(&mut self.core, slot);
+        self.following.forget_removal_checkpoint(slot);
+        replicas.remove(slot);
+    }
+
+    /// Records on disk that a new leader has joined its epoch (rule R36).
+    fn join_as_leader(&mut self, replicas: &mut Replicas, slot: Slot) {
+        let partition = &mut replicas.partitions[slot];
+        let is_needed = partition.compares && partition.log_end() > Offset::ZERO;
+        let Some(epoch) = partition.leads().filter(|_| is_needed) else { return };
+        if partition.durability() == Durability::Replicated {
+            return partition.join(epoch);
+        }
+        if let Some(marker) = replicas.storage.mark_joined(self.core.now, slot, epoch) {
+            partition.join_as_leader(marker.0);
+            self.core.after_flush.insert((marker, slot));
+        } else if partition.quorum.is_some() {
+            partition.join_as_leader(u64::MAX);
+            self.core.timers.set(ReplicationTimer::Join(slot), self.core.now + JOIN_RETRY);
+        }
+    }
+
+    pub(super) fn retry_join(&mut self, replicas: &mut Replicas, slot: Slot) {
+        match replicas.partitions.get(slot) {
+            Some(partition) if partition.is_leader() => self.join_as_leader(replicas, slot),
+            _ => self.following.schedule_ack(slot),
+        }
+    }
+
+    pub fn on_flushed(&mut self, replicas: &mut Replicas, upto: Marker) {
+        while let Some(&(marker, slot)) = self.core.after_flush.first()
+            && marker <= upto
+        {
+            self.core.after_flush.pop_first();
+            match replicas.partitions.get_mut(slot) {
+                Some(partition) if partition.is_leader() => {
+                    partition.on_join_flushed(upto.0);
+                    replicas.settle(slot);
+                    self.maybe_expand_isr(replicas, slot);
+                }
+                _ => self.following.schedule_ack(slot),
+            }
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Serves the batches that another replica wants for its repair, or as a candidate for the end of its log.
+
+use bytes::Bytes;
+
+use super::core::ReplicationCore;
+use super::fill::without_gaps;
+use crate::batch;
+use crate::ids::{ConnId, LeaderEpoch, Offset};
+use crate::log::Slot;
+use crate::log::storage::ReadFault;
+use crate::mail::EpochEnd;
+use crate::partition::Partition;
+use crate::shard::replicas::{RepairRead, Replicas};
+use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage};
+
+/// The most that is sent in one answer, unless a single batch is larger.
+pub(super) const SUPPLY_BYTES: usize = 1024 * 1024;
+
+/// `agrees` says that the two logs are known to agree, because one replica follows the other.
+pub(super) fn supply(
+    replicas: &mut Replicas,
+    slot: Slot,
+    to: (ConnId, Handle),
+    want: RangeRequest,
+    agrees: bool,
+) {
+    let partition = &replicas.partitions[slot];
+    // A shorter log that ends in the same leader epoch is a prefix of the other.
+    let epoch =
+        if want.to < partition.log_end() { partition.epoch_of(want.to) } else { partition.position().1 };
+    let is_anchored = want.anchor.is_some() && epoch == want.anchor;
+    let below = if agrees || is_anchored { partition.log_end() } else { partition.high_watermark() };
+    let below = if want.from >= partition.log_start() { below } else { want.from };
+    replicas.read_for_repair(
+        slot,
+        want.from..below,
+        SUPPLY_BYTES,
+        RepairRead::RangeResponse(to.0, to.1, want),
+    );
+}
+
+/// Answers a candidate whose log ends at `from`, with a record of `last_epoch`.
+pub(super) fn supply_tail(
+    core: &mut ReplicationCore,
+    replicas: &mut Replicas,
+    slot: Slot,
+    to: (ConnId, Handle),
+    (from, last_epoch): (Offset, Option<LeaderEpoch>),
+) {
+    let partition = &replicas.partitions[slot];
+    let (log_start, end) = (partition.log_start(), partition.log_end());
+    // A log that ends before removed tombstones has to be recopied, which only a follower does (rule R40).
+    let first = log_start.max(partition.removal.removed);
+    let message = match last_epoch.map(|epoch| (epoch, partition.end_of_epoch(epoch))) {
+        Some((epoch, Some(known))) if known.epoch < epoch || known.end < from => {
+            RepairMessage::Diverges(known)
+        }
+        None | Some((_, Some(_))) if (first..end).contains(&from) => {
+            let want = RangeRequest { from, to: end, cleaned: Offset::ZERO, anchor: None };
+            return supply(replicas, slot, to, want, true);
+        }
+        // This log has no such epoch. If it is whole, it has none of the candidate's records.
+        Some((epoch, None)) if log_start == Offset::ZERO => {
+            RepairMessage::Diverges(EpochEnd { epoch, end: log_start })
+        }
+        _ => RepairMessage::RangeResponse(RangeResponse {
+            from,
+            log_start,
+            resumes: end,
+            batches: Bytes::new(),
+        }),
+    };
+    if let Some(encoder) = core.streams.encoder_for(to.0) {
+        encoder.repair(to.1, message);
+    }
+}
+
+pub(super) fn on_supply_read(
+    core: &mut ReplicationCore,
+    replicas: &Replicas,
+    slot: Slot,
+    (conn, handle): (ConnId, Handle),
+    want: RangeRequest,
+    result: Result<Vec<Bytes>, ReadFault>,
+) {
+    let partition = &replicas.partitions[slot];
+    // A log that was copied or rebuilt from compacted batches has never known of their aborted transactions.
+    let compactable = if partition.config().log.compact { partition.decided_end() } else { Offset::ZERO };
+    let want = RangeRequest { cleaned: want.cleaned.max(compactable), ..want };
+    let (batches, resumes) = match result {
+        Ok(batches) if want.from >= partition.log_start() => (wanted(partition, want, batches), want.to),
+        Err(ReadFault::Hole { to, .. }) => (Bytes::new(), to),
+        // The replica does not know yet which records it lacks.
+        Err(_) => (Bytes::new(), want.from),
+        Ok(_) => (Bytes::new(), want.to),
+    };
+    let supply = RangeResponse { from: want.from, log_start: partition.log_start(), resumes, batches };
+    if let Some(encoder) = core.streams.encoder_for(conn) {
+        encoder.repair(handle, RepairMessage::RangeResponse(supply));
+    }
+}
+
+/// Joins those of `batches` that `want` asks for, with fillers for the gaps. Where the other replica has forgotten which
+/// transactions were aborted, their records are left out, as its own compaction had done. The batches there end before
+/// the first one whose outcome this replica does not know either.
+pub(super) fn wanted(partition: &Partition, want: RangeRequest, batches: Vec<Bytes>) -> Bytes {
+    let (parts, _) = without_gaps(partition, want.from, batches).unwrap_or_default();
+    let kept = parts.into_iter().map_while(|part| {
+        let header = batch::parse_header(&part).ok()?;
+        let base = header.base().filter(|&base| base < want.to)?;
+        let is_aborted = || partition.ledger().is_some_and(|ledger| ledger.aborted_of(&header).is_some());
+        let may_be_aborted =
+            header.transactional().is_some() && header.records > 0 && !header.attributes.is_control();
+        if base >= want.cleaned || !may_be_aborted {
+            return Some(part);
+        }
+        if !is_aborted() {
+            return (base < partition.decided_end()).then_some(part);
+        }
+        let mut emptied = Vec::new();
+        batch::put_header_only(&mut emptied, &header, &part);
+        Some(emptied.into())
+    });
+    kept.collect::<Vec<_>>().concat().into()
+}
