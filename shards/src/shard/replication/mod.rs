@@ -6,10 +6,10 @@
 //! journal write.
 //!
 //! [`super::ReplicationConfig`] limits a stream's unsent bytes, and the follower's flow-control credit limits the record
-//! bytes in flight. Beyond these limits, a slow follower costs no memory, because only its position in the log is kept. A new
-//! stream replaces an older stream between the same shards in the same direction.
+//! bytes in flight. Beyond these limits, a slow follower costs no memory, because only its position in the log is kept.
+//! A new stream replaces an older stream between the same shards in the same direction.
 //!
-//! Each job is a module that keeps its state to itself. It borrows the core (`core.rs`), and takes the jobs that it reads
+//! Each job is a module that keeps its state to itself. It borrows the core (`core.rs`), and takes the jobs that it needs
 //! as arguments. Only `dispatch/` sees them all: it passes each input to its job, and that job's result to the next.
 
 mod append;
