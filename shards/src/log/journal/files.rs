@@ -17,8 +17,10 @@
 //! recovery reports data loss. So spare 5, for example, must stay until a durable header says `oldest >= 6`. If a
 //! removed file reappears after a crash, it becomes a spare again.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
+
+use litemap::LiteMap;
 
 use super::ReplayStart;
 use super::{JournalConfig, LogPosition, OpCounter};
@@ -47,11 +49,11 @@ pub(super) struct StartedFile {
 pub(super) struct FoundFiles {
     /// The journal files that are in use or preallocated, with their sizes in bytes. Files after the end of the
     /// journal may have the wrong size, or the marker size `UNUSABLE`.
-    pub ready: BTreeMap<FileNo, u64>,
+    pub ready: LiteMap<FileNo, u64>,
     /// The non-obsolete journal files that hold valid data, ordered by file number.
     pub begun: Vec<StartedFile>,
     /// Files before `oldest`, which recovery does not need, with their sizes in bytes.
-    pub spares: BTreeMap<FileNo, u64>,
+    pub spares: LiteMap<FileNo, u64>,
     pub oldest: FileNo,
 }
 
@@ -67,7 +69,7 @@ pub(super) struct JournalFiles {
     pub was_late: bool,
     /// The fully allocated journal files, with their sizes in bytes. The map holds both the files that contain needed
     /// data and the empty files that are ready for writing.
-    ready: BTreeMap<FileNo, u64>,
+    ready: LiteMap<FileNo, u64>,
     /// The files that hold chunks, ordered by number, with their sizes in bytes.
     begun: VecDeque<(StartedFile, u64)>,
     /// Total size in bytes of the journal files that recovery needs, except the file that is being written.
@@ -76,7 +78,7 @@ pub(super) struct JournalFiles {
     oldest: FileNo,
     /// The obsolete files that wait to be recycled or removed, with their sizes in bytes. Recovery no longer needs
     /// them.
-    spares: BTreeMap<FileNo, u64>,
+    spares: LiteMap<FileNo, u64>,
     /// The files whose header is not yet known to be durable, ordered by number. Once a header is durable, the files
     /// before its `oldest` field can be recycled or removed.
     unflushed_headers: VecDeque<StartedFile>,
@@ -87,9 +89,9 @@ pub(super) struct JournalFiles {
     free_below: FileNo,
     /// File numbers whose name may already be taken by an unusable file. These files must be created with
     /// [`DiskOp::Prepare`], which replaces an existing file. Recycling cannot replace a file.
-    unusable: BTreeSet<FileNo>,
+    unusable: LiteMap<FileNo, ()>,
     /// The sizes of the files that must be made larger than the others, because they begin with a large batch.
-    enlarged: BTreeMap<FileNo, u64>,
+    enlarged: LiteMap<FileNo, u64>,
     creation: Option<FileCreation>,
     removing: Option<(OpNo, FileNo)>,
     /// When to retry a failed file creation; `None` if the last attempt succeeded. No new file becomes available until
@@ -118,12 +120,13 @@ impl JournalFiles {
         let FoundFiles { mut ready, begun, spares, oldest } = found;
         // Files after the end were created ahead. They may hold chunks of earlier incarnations, which recovery no
         // longer accepts. Files of another size than the configured one are created again.
-        let unusable: BTreeSet<_> = ready
-            .iter()
-            .filter(|&(&file, &bytes)| (file > end.file && bytes != config.file_bytes) || bytes == UNUSABLE)
-            .map(|(&file, _)| file)
-            .collect();
-        ready.retain(|file, _| !unusable.contains(file));
+        let mut unusable = LiteMap::new();
+        for (&file, &bytes) in ready.iter() {
+            if (file > end.file && bytes != config.file_bytes) || bytes == UNUSABLE {
+                unusable.insert(file, ());
+            }
+        }
+        ready.retain(|file, _| !unusable.contains_key(file));
         let mut files = Self {
             bytes: config.file_bytes,
             spares_max: config.spare_files_max,
@@ -137,7 +140,7 @@ impl JournalFiles {
             unflushed_headers: VecDeque::new(),
             free_below: FileNo(0),
             unusable,
-            enlarged: BTreeMap::new(),
+            enlarged: LiteMap::new(),
             creation: None,
             removing: None,
             create_retry_at: None,
@@ -162,7 +165,7 @@ impl JournalFiles {
     pub fn enlarge(&mut self, file: FileNo, bytes: u64) {
         if self.size_of(file) < bytes {
             self.ready.remove(&file);
-            self.unusable.insert(file);
+            self.unusable.insert(file, ());
             self.enlarged.insert(file, bytes.next_multiple_of(self.bytes));
         }
     }
@@ -250,9 +253,10 @@ impl JournalFiles {
             self.begun.pop_front();
             self.full_bytes -= if self.begun.is_empty() { 0 } else { bytes };
         }
-        let needed = self.ready.split_off(&file);
-        self.spares.append(&mut self.ready);
-        self.ready = needed;
+        for (&released, &bytes) in self.ready.iter().take_while(|&(&ready, _)| ready < file) {
+            self.spares.insert(released, bytes);
+        }
+        self.ready.retain(|&ready, _| ready >= file);
         self.oldest = self.oldest.max(file);
     }
 
@@ -300,7 +304,7 @@ impl JournalFiles {
     /// - An old file will soon be recyclable. Recycling is faster than zero-filling a new file.
     /// - File removals have fallen behind. Allocations must not outpace removals.
     fn creation_method(&self, file: FileNo) -> Option<CreationMethod> {
-        let is_misfit = self.unusable.contains(&file);
+        let is_misfit = self.unusable.contains_key(&file);
         match self.free_spare(|bytes, full| bytes == full && !is_misfit) {
             Some(from) => Some(CreationMethod::Recycle(from)),
             // New files must not outrun the removal of adopted or enlarged ones.
@@ -312,8 +316,11 @@ impl JournalFiles {
     /// Returns the oldest file that is safe to recycle or remove, and that passes the filter `suits`. The filter
     /// receives the file's size and the configured size.
     fn free_spare(&self, suits: impl Fn(u64, u64) -> bool) -> Option<FileNo> {
-        let mut free = self.spares.range(..self.free_below);
-        free.find(|&(_, &bytes)| suits(bytes, self.bytes)).map(|(&file, _)| file)
+        self.spares_below(self.free_below).find(|&(_, bytes)| suits(bytes, self.bytes)).map(|(file, _)| file)
+    }
+
+    fn spares_below(&self, end: FileNo) -> impl Iterator<Item = (FileNo, u64)> {
+        self.spares.iter().map(|(&file, &bytes)| (file, bytes)).take_while(move |&(file, _)| file < end)
     }
 
     /// Returns a spare file to remove. If a spare has the wrong size, that one is chosen. If not, and there are too
@@ -328,8 +335,7 @@ impl JournalFiles {
     fn frees_soon(&self, wanted: FileNo) -> bool {
         // Only the headers of files before `wanted` count. Later headers cannot be written until `wanted` exists.
         let on_its_way = self.unflushed_headers.iter().rev().find(|begun| begun.file < wanted);
-        on_its_way
-            .is_some_and(|begun| self.spares.range(..begun.oldest).any(|(_, &bytes)| bytes == self.bytes))
+        on_its_way.is_some_and(|begun| self.spares_below(begun.oldest).any(|(_, bytes)| bytes == self.bytes))
     }
 
     /// Whether the last attempt to create a file failed. Until a retry succeeds, the journal can only fill its existing
@@ -372,7 +378,7 @@ impl JournalFiles {
                 tracing::error!(%file, %error, "cannot create journal file; retrying every second");
                 // After a failed rename, the file may have its old name or the new one.
                 if matches!(method, CreationMethod::Recycle(_)) {
-                    self.unusable.insert(file);
+                    self.unusable.insert(file, ());
                 }
                 self.create_retry_at = Some(now + CREATE_RETRY_DELAY);
             }

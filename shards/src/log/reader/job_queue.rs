@@ -1,14 +1,15 @@
 //! Schedules waiting reads: round-robin across logs, and FIFO within each log. This module does no I/O.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use super::super::Slot;
 use super::ReadJobId;
+use crate::ids::Map;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadJobQueue {
     /// A FIFO queue of waiting jobs for each log. A log is removed from the map when its queue becomes empty.
-    waiting: BTreeMap<Slot, VecDeque<ReadJobId>>,
+    waiting: Map<Slot, VecDeque<ReadJobId>>,
     /// The round-robin order of the logs that have waiting reads. No log appears twice.
     order: VecDeque<Slot>,
     len: usize,

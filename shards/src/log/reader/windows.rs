@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::super::disk::SegmentName;
 use super::ReadJobId;
 use super::content::WindowContent;
-use crate::ids::PartitionId;
+use crate::ids::{Map, PartitionId};
 use crate::time::Instant;
 
 /// Minimum size in bytes at which a cache entry is counted against the memory limit. Without a minimum, tiny reads at
@@ -85,7 +85,7 @@ pub(super) struct WindowCache {
     all: BTreeMap<WindowKey, WindowEntry>,
     by_age: BTreeMap<WindowEvictionRank, WindowKey>,
     /// Number of cache bytes that each partition uses, including its pending prefetches.
-    per_log: BTreeMap<PartitionId, usize>,
+    per_log: Map<PartitionId, usize>,
     uses: u64,
     /// When the current period ends, and the value of `uses` at its start.
     period: (Instant, u64),
@@ -108,7 +108,7 @@ impl WindowCache {
         Self {
             all: BTreeMap::new(),
             by_age: BTreeMap::new(),
-            per_log: BTreeMap::new(),
+            per_log: Map::default(),
             uses: 0,
             period: (Instant::ZERO, 0),
             bytes: 0,
@@ -376,7 +376,7 @@ impl WindowCache {
     /// Returns the number of windows.
     #[cfg(test)]
     pub fn check(&self) -> usize {
-        let mut per_log: BTreeMap<PartitionId, usize> = BTreeMap::new();
+        let mut per_log: Map<PartitionId, usize> = Map::default();
         let mut consumed_bytes = 0;
         for (place, window) in &self.all {
             let len = match window {

@@ -98,6 +98,7 @@ mod salvage;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use litemap::LiteMap;
 
 use self::salvage::Salvage;
 use super::chunk::{
@@ -592,9 +593,11 @@ impl JournalRecovery {
         let is_new = self.start == JournalStart::Begin && self.report.files == 0;
         let begun = std::mem::take(&mut self.begun);
         let oldest = begun.first().map_or(at.file, |begun| begun.file);
-        let size = |&(file, bytes): &(FileNo, u64)| (file, bytes / SECTOR as u64 * SECTOR as u64);
-        let all = self.spares.iter().chain(&self.files).map(size);
-        let (spares, ready) = all.partition(|&(file, _)| file < oldest);
+        let (mut spares, mut ready) = (LiteMap::new(), LiteMap::new());
+        for &(file, bytes) in self.spares.iter().chain(&self.files) {
+            let sizes = if file < oldest { &mut spares } else { &mut ready };
+            sizes.insert(file, bytes / SECTOR as u64 * SECTOR as u64);
+        }
         RecoveredJournal {
             journal: self.journal.unwrap_or(self.config.new_journal),
             incarnation: self.incarnation_seen + 1,
