@@ -28,16 +28,21 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::ReplicationStateSource;
+use super::agenda::Agenda;
+use super::backlog::Backlog;
+use super::core::StorageCore;
+use super::disk_queue::StorageOp;
 use super::index::GrowingIndex;
 use super::log::{PartitionLog, TailBatch};
+use super::removal::LogRemovals;
 use super::task::{LogTask, SegmentMove};
 use super::writes::close_index;
-use super::{ReplicationStateSource, Storage, StorageOp, StorageShutdown};
-use crate::log::adopted::{self, Layout};
+use crate::log::adopted::Layout;
 use crate::log::disk::{DiskError, DiskOp, FileName, SECTOR, SegmentName};
 use crate::log::journal::FilledFile;
 use crate::log::segment::format::SegmentHeader;
-use crate::log::{Lsn, Slot};
+use crate::log::{Lsn, Slot, adopted};
 use crate::time::Instant;
 
 /// Maximum number of logs that may hard-link the same journal file and use it as a segment.
@@ -95,6 +100,15 @@ pub(super) enum MoveMethod {
     Adopt(usize),
 }
 
+/// Returns the log's batches that are in `file` or an earlier journal file, but not yet in a segment.
+fn unmoved_in<'a>(
+    log: &'a PartitionLog,
+    file: &FilledFile,
+) -> impl DoubleEndedIterator<Item = &'a TailBatch> {
+    let end = log.tail.partition_point(|batch| batch.lsn.chunk <= *file.chunks().end());
+    log.tail.range(log.tail_moved..end.max(log.tail_moved))
+}
+
 impl Adoptions {
     pub fn on_appended(&mut self, slot: Slot, lsn: Lsn, len: u64) {
         match self.appended.back_mut() {
@@ -116,74 +130,68 @@ impl Adoptions {
     pub fn due(&self) -> Option<Instant> {
         (!self.hot.is_empty()).then_some(self.hot_until)
     }
-}
 
-/// Returns the log's batches that are in `file` or an earlier journal file, but not yet in a segment.
-fn unmoved_in<'a>(
-    log: &'a PartitionLog,
-    file: &FilledFile,
-) -> impl DoubleEndedIterator<Item = &'a TailBatch> {
-    let end = log.tail.partition_point(|batch| batch.lsn.chunk <= *file.chunks().end());
-    log.tail.range(log.tail_moved..end.max(log.tail_moved))
-}
-
-impl Storage {
     /// For each journal file that has just filled, selects the logs that may hard-link the file as a segment.
     ///
     /// Also resumes the logs that no longer need to wait for such a link.
-    pub(super) fn step_adoptions(&mut self, replicas: &dyn ReplicationStateSource) {
-        while let Some(file) = self.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
-            self.offer(file);
+    pub fn step(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        backlog: &Backlog,
+        removals: &LogRemovals,
+        replicas: &dyn ReplicationStateSource,
+    ) {
+        while let Some(file) = core.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
+            self.offer(core, agenda, file);
         }
-        if self.adoptions.due().is_some_and(|due| due <= self.now) {
-            self.set_hot(Vec::new());
+        if self.due().is_some_and(|due| due <= core.now) {
+            self.set_hot(core, Vec::new());
         }
-        for at in (0..self.adoptions.waiting.len()).rev() {
-            let slot = self.adoptions.waiting[at];
-            let has_note = self.log(slot).is_some_and(|log| log.early_start(self.flushed).is_some());
-            if has_note || self.route(slot, replicas) != MoveMethod::Wait {
-                self.adoptions.waiting.swap_remove(at);
-                self.resume_work(slot);
+        for at in (0..self.waiting.len()).rev() {
+            let slot = self.waiting[at];
+            let has_note = core.logs.get(slot).is_some_and(|log| log.early_start(core.flushed).is_some());
+            if has_note || self.route(core, backlog, removals, slot, replicas) != MoveMethod::Wait {
+                self.waiting.swap_remove(at);
+                agenda.moves.resume_work(core, slot);
             }
         }
     }
 
-    fn offer(&mut self, file: FilledFile) {
-        let unmoved = self.first_unmoved().map_or(u64::MAX, |lsn| lsn.chunk);
-        self.adoptions.adoptable_files.retain(|offer| *offer.file.chunks().end() >= unmoved);
-        self.adoptions.full = *file.chunks().end();
-        let shares = self.take_shares(&file);
-        self.set_hot(shares.iter().map(|&(slot, _)| slot).collect());
+    fn offer(&mut self, core: &mut StorageCore, agenda: &Agenda, file: FilledFile) {
+        let unmoved = agenda.moves.first_unmoved().map_or(u64::MAX, |lsn| lsn.chunk);
+        self.adoptable_files.retain(|offer| *offer.file.chunks().end() >= unmoved);
+        self.full = *file.chunks().end();
+        let shares = self.take_shares(core, &file);
+        self.set_hot(core, shares.iter().map(|&(slot, _)| slot).collect());
         if !shares.is_empty() {
-            self.adoptions.adoptable_files.push_back(AdoptableFile { file, shares });
+            self.adoptable_files.push_back(AdoptableFile { file, shares });
         }
     }
 
-    fn set_hot(&mut self, hot: Vec<Slot>) {
-        if let Some(journal) = &mut self.journal {
+    fn set_hot(&mut self, core: &mut StorageCore, hot: Vec<Slot>) {
+        if let Some(journal) = &mut core.journal {
             journal.set_adopting(!hot.is_empty());
         }
-        self.adoptions.hot = hot;
-        self.adoptions.hot_until = self.now + WAIT_MAX;
+        self.hot = hot;
+        self.hot_until = core.now + WAIT_MAX;
     }
 
     /// Selects the logs that may hard-link the full journal file `file` as a segment. Returns each selected log with
     /// the total size of its batches in the file, in bytes.
-    fn take_shares(&mut self, file: &FilledFile) -> Vec<(Slot, u64)> {
-        let file_bytes = self.config.journal.file_bytes;
-        let count = self.adoptions.appended.partition_point(|(chunk, ..)| chunk <= file.chunks().end());
-        let mut sums = vec![0; self.logs.len()];
-        for (_, slot, bytes) in
-            self.adoptions.appended.drain(..count).filter(|run| file.chunks().contains(&run.0))
-        {
+    fn take_shares(&mut self, core: &StorageCore, file: &FilledFile) -> Vec<(Slot, u64)> {
+        let file_bytes = core.config.journal.file_bytes;
+        let count = self.appended.partition_point(|(chunk, ..)| chunk <= file.chunks().end());
+        let mut sums = vec![0; core.logs.slots_used()];
+        for (_, slot, bytes) in self.appended.drain(..count).filter(|run| file.chunks().contains(&run.0)) {
             sums[slot.0 as usize] += bytes;
         }
-        if self.adoptions.is_unsupported || self.config.unmoved_bytes_soft <= file_bytes {
+        if self.is_unsupported || core.config.unmoved_bytes_soft <= file_bytes {
             return Vec::new();
         }
         let large = (0..).map(Slot).zip(sums).filter(|&(_, bytes)| bytes >= file_bytes / SHARES_MAX);
         let mut shares: Vec<_> =
-            large.filter_map(|(slot, bytes)| Some((slot, bytes, self.live(slot)?.config))).collect();
+            large.filter_map(|(slot, bytes)| Some((slot, bytes, core.logs.live(slot)?.config))).collect();
         shares.retain(|(_, bytes, config)| {
             !config.compact
                 && *bytes <= config.segment_bytes.into()
@@ -204,25 +212,31 @@ impl Storage {
     }
 
     /// Decides how the log's next batch gets from the journal into a segment.
-    pub(super) fn route(&self, slot: Slot, replicas: &dyn ReplicationStateSource) -> MoveMethod {
-        let copy_all = MoveMethod::Copy(self.flushed);
-        let Some(log) = self.live(slot).filter(|log| !log.config.compact && !self.adoptions.is_unsupported)
-        else {
+    pub fn route(
+        &self,
+        core: &StorageCore,
+        backlog: &Backlog,
+        removals: &LogRemovals,
+        slot: Slot,
+        replicas: &dyn ReplicationStateSource,
+    ) -> MoveMethod {
+        let copy_all = MoveMethod::Copy(core.flushed);
+        let Some(log) = core.logs.live(slot).filter(|log| !log.config.compact && !self.is_unsupported) else {
             return copy_all;
         };
         let Some(first) = log.tail.get(log.tail_moved).map(|batch| batch.lsn.chunk) else { return copy_all };
-        if self.handoffs.is_leaving(slot) {
+        if core.logs.is_leaving(slot) {
             return copy_all;
         }
         // The first segment creates the folder. A note that cannot be applied early needs the batches before it.
         if log.segments.is_empty() || (!log.notes.is_empty() && log.early_start(u64::MAX).is_none()) {
             return copy_all;
         }
-        let may_wait = self.adoptions.hot.contains(&slot) && self.has_room_to_wait();
-        if first > self.adoptions.full {
+        let may_wait = self.hot.contains(&slot) && backlog.has_room_to_wait(core);
+        if first > self.full {
             return if may_wait { MoveMethod::Wait } else { copy_all };
         }
-        let adoptable_files = &self.adoptions.adoptable_files;
+        let adoptable_files = &self.adoptable_files;
         let Some((at, AdoptableFile { file, shares })) =
             adoptable_files.iter().enumerate().find(|(_, o)| first <= *o.file.chunks().end())
         else {
@@ -234,8 +248,7 @@ impl Storage {
             return MoveMethod::Copy(begin - 1);
         }
         // After a truncation or a drop, the file may hold the same offsets twice.
-        let cut =
-            self.removals.tombstones.get(&log.partition).map_or(log.cut, |&dropped| dropped.max(log.cut));
+        let cut = removals.tombstone(log.partition).map_or(log.cut, |dropped| dropped.max(log.cut));
         if cut.chunk >= begin {
             return MoveMethod::Copy(end);
         }
@@ -247,30 +260,24 @@ impl Storage {
         if left < share / 4 * 3 { MoveMethod::Copy(end) } else { MoveMethod::Adopt(at) }
     }
 
-    /// Whether memory and the journal have enough free space for logs to postpone their segment writes.
-    fn has_room_to_wait(&self) -> bool {
-        let Some(journal) = &self.journal else { return false };
-        self.stop == StorageShutdown::No
-            && !self.moves.is_under_pressure
-            && self.memory.bytes() <= self.config.tail_bytes_max.max(self.config.unmoved_bytes_max)
-            && self.unmoved_bytes <= self.config.unmoved_bytes_soft + journal.stats().unflushed_bytes
-            && journal.live_bytes() < self.config.journal_bytes_max / 2
-    }
-
-    pub(super) fn wait_to_adopt(&mut self, slot: Slot) {
-        self.wait(slot);
-        if !self.adoptions.waiting.contains(&slot) {
-            self.adoptions.waiting.push(slot);
+    pub fn wait(&mut self, core: &mut StorageCore, agenda: &mut Agenda, slot: Slot) {
+        agenda.moves.wait(core, slot);
+        if !self.waiting.contains(&slot) {
+            self.waiting.push(slot);
         }
     }
 
     /// Hard-links a full journal file into the log's folder as a segment, and writes an index file that locates the
     /// log's batches in it. The results are handled like those of an ordinary segment write.
-    pub(super) fn begin_adoption(&mut self, slot: Slot, offer: usize) {
-        let begun_ms = self.wall_ms();
-        let filled = &self.adoptions.adoptable_files[offer].file;
-        let log = self.logs[slot.0 as usize].as_deref_mut().expect("the caller found it");
-        let journal = self.journal.as_mut().expect("a full file has a journal");
+    pub fn begin(&self, core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, offer: usize) {
+        let begun_ms = core.wall_ms();
+        let AdoptableFile { file: filled, shares } = &self.adoptable_files[offer];
+        assert!(
+            shares.iter().any(|share| share.0 == slot),
+            "a log adopts only a file that it has a share of"
+        );
+        let log = core.logs.get_mut(slot).expect("the caller found it");
+        let journal = core.journal.as_mut().expect("a full file has a journal");
         let file = filled.file;
         let generation = adopted::generation(journal.journal_id(), journal.incarnation(), file);
         let name = SegmentName { partition: log.partition, base: log.tail[log.tail_moved].base, generation };
@@ -283,36 +290,36 @@ impl Storage {
                 batch.next,
                 batch.bytes.len(),
                 batch.timestamp_ms,
-                self.config.reader.read_bytes,
+                core.config.reader.read_bytes,
             );
             upto = batch.lsn;
         }
         assert!(log.notes.front().is_none_or(|note| note.lsn > upto), "notes in the file were applied");
         journal.mark_adopted(file);
-        log.grown = Some(self.now);
+        log.grown = Some(core.now);
         let (segment, closed) = (layout.segment(), close_index(log));
         let (index, in_flight) = (GrowingIndex::default(), 2 + usize::from(closed.is_some()));
         let work =
             SegmentMove { upto, end: segment.end, segment, is_new: true, index, in_flight, failed: None };
-        self.set_task(slot, LogTask::Move(work));
+        agenda.moves.set_task(core, slot, LogTask::Move(work));
         let parts = vec![layout.to_bytes()];
-        self.issue(StorageOp::PutIndex(slot), |op| DiskOp::Put {
+        core.issue(StorageOp::PutIndex(slot), |op| DiskOp::Put {
             op,
             file: FileName::Index(name),
             position: 0,
             parts,
         });
-        self.issue(StorageOp::Put(slot), |op| DiskOp::Link { op, file, segment: name });
+        core.issue(StorageOp::Put(slot), |op| DiskOp::Link { op, file, segment: name });
         if let Some(closed) = closed {
-            self.issue(StorageOp::PutIndex(slot), |op| closed.into_op(op));
+            core.issue(StorageOp::PutIndex(slot), |op| closed.into_op(op));
         }
     }
 
-    pub(super) fn on_link_failed(&mut self, name: SegmentName, error: DiskError) {
+    pub fn on_link_failed(&mut self, core: &mut StorageCore, name: SegmentName, error: DiskError) {
         let file = FileName::Segment(name);
         if error == DiskError::NoSpace {
-            self.on_no_space(&file);
-        } else if !std::mem::replace(&mut self.adoptions.is_unsupported, true) {
+            core.on_no_space(&file);
+        } else if !std::mem::replace(&mut self.is_unsupported, true) {
             tracing::warn!(
                 %file, %error,
                 "cannot link a journal file into the partition's folder, so bulk is written twice; keep the whole \

@@ -6,8 +6,10 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use super::StorageConfig;
+use super::backlog::Backlog;
 use super::budgets::Budgets;
-use super::{Storage, StorageConfig};
+use super::core::StorageCore;
 use crate::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -22,10 +24,18 @@ pub(super) struct BorrowedBudget {
     is_busy: bool,
     appended: u64,
     /// The time of the next look. A shard that appends nothing and has nothing to give back needs none.
-    pub due: Option<Instant>,
+    due: Option<Instant>,
 }
 
 impl BorrowedBudget {
+    pub fn new(budgets: Budgets, share: StorageConfig) -> Self {
+        Self { budgets, share, is_busy: false, appended: 0, due: Some(Instant::ZERO) }
+    }
+
+    pub fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
     #[inline]
     pub fn on_appended(&mut self, now: Instant, bytes: u64) {
         self.appended += bytes;
@@ -42,53 +52,31 @@ impl BorrowedBudget {
         };
         of(&self.share).midpoint(lent).min(of(whole))
     }
-}
 
-impl Storage {
-    /// Makes this storage one of several that share the `budgets`. Call this before the first disk operation.
-    pub(crate) fn share(&mut self, budgets: &Budgets) {
-        self.compactions.share(budgets.compaction.clone());
-        let (budgets, share) = (budgets.clone(), self.config.clone());
-        self.borrowed_budget = Some(Box::new(BorrowedBudget {
-            budgets,
-            share,
-            is_busy: false,
-            appended: 0,
-            due: Some(Instant::ZERO),
-        }));
-    }
-
-    pub(super) fn borrowing_due(&self) -> Option<Instant> {
-        self.borrowed_budget.as_ref()?.due.filter(|_| self.is_running())
-    }
-
-    pub(super) fn step_borrowed_budget(&mut self) {
-        let (now, unmoved) = (self.now, self.unmoved_bytes);
-        let Some(borrowed_budget) = self
-            .borrowed_budget
-            .as_mut()
-            .filter(|borrowed_budget| borrowed_budget.due.is_some_and(|due| due <= now))
-        else {
+    /// Sets the limits in the storage's configuration to what this shard may use now, if a look is due.
+    pub fn step(&mut self, core: &mut StorageCore, backlog: &mut Backlog) {
+        let (now, unmoved) = (core.now, backlog.unmoved_bytes());
+        if self.due.is_none_or(|due| due > now) {
             return;
-        };
-        let is_busy = std::mem::take(&mut borrowed_budget.appended) >= BUSY_BYTES;
-        match (std::mem::replace(&mut borrowed_budget.is_busy, is_busy), is_busy) {
-            (false, true) => _ = borrowed_budget.budgets.busy.fetch_add(1, Relaxed),
-            (true, false) => _ = borrowed_budget.budgets.busy.fetch_sub(1, Relaxed),
+        }
+        let is_busy = std::mem::take(&mut self.appended) >= BUSY_BYTES;
+        match (std::mem::replace(&mut self.is_busy, is_busy), is_busy) {
+            (false, true) => _ = self.budgets.busy.fetch_add(1, Relaxed),
+            (true, false) => _ = self.budgets.busy.fetch_sub(1, Relaxed),
             _ => {}
         }
-        let live = self.journal.as_ref().map_or(0, |journal| journal.live_bytes());
-        let limit = |of: fn(&StorageConfig) -> u64| borrowed_budget.limit(of).max(of(&borrowed_budget.share));
+        let live = core.journal_bytes();
+        let limit = |of: fn(&StorageConfig) -> u64| self.limit(of).max(of(&self.share));
         let (unmoved_max, journal_max) = (limit(|c| c.unmoved_bytes_max), limit(|c| c.journal_bytes_max));
-        let config = &mut self.config;
-        config.tail_bytes_max = borrowed_budget.limit(|c| c.tail_bytes_max);
+        let config = &mut core.config;
+        config.tail_bytes_max = self.limit(|c| c.tail_bytes_max);
         config.unmoved_bytes_soft = limit(|c| c.unmoved_bytes_soft);
         config.checkpoint_bytes = limit(|c| c.checkpoint_bytes);
         // The limits that refuse appends come down only behind what is in use.
         config.unmoved_bytes_max = unmoved_max.max(config.unmoved_bytes_max.min(unmoved.saturating_mul(2)));
         config.journal_bytes_max = journal_max.max(config.journal_bytes_max.min(live.saturating_mul(4)));
         let owes = config.unmoved_bytes_max > unmoved_max || config.journal_bytes_max > journal_max;
-        borrowed_budget.due = (is_busy || owes).then(|| now + CHECK_INTERVAL);
-        self.evict();
+        self.due = (is_busy || owes).then(|| now + CHECK_INTERVAL);
+        backlog.evict(core);
     }
 }

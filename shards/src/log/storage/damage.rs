@@ -1,12 +1,15 @@
 //! Keeps what each log is known to lack. No read passes a hole, so a hole never looks like a gap that compaction left.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Duration;
 
-use super::{RepairEvent, ReplicationStateSource, Storage, StorageEvent};
+use super::agenda::Agenda;
+use super::core::StorageCore;
+use super::{RepairEvent, StorageEvent};
 use crate::ids::Offset;
+use crate::log::Slot;
 use crate::log::checkpoint::Damage;
-use crate::log::{Lsn, Slot};
+use crate::log::segment::SegmentMeta;
 
 /// With more holes than this in one log, a new one is joined with its neighbour.
 const HOLES_MAX: usize = 1024;
@@ -40,131 +43,124 @@ impl Damage {
     }
 }
 
-impl Storage {
-    /// Makes the storage note damage and go on, and read all segments once in `scrub_every`. Call this before the
-    /// first disk operation.
-    pub fn repair(&mut self, scrub_every: Option<Duration>) {
-        self.is_repair_enabled = true;
-        self.scrubber.every = scrub_every;
-    }
+#[derive(Debug, Default)]
+pub(super) struct Damages {
+    /// What the logs lack. Whole logs have no entry.
+    damaged: BTreeMap<Slot, Damage>,
+    /// Whether recovery has lost entries of unknown partitions. A log that it did not find may then have had records.
+    has_lost_logs: bool,
+}
 
-    /// Returns what the log is known to lack. Its `derived_end` and `removed` are kept by the log's owner, and not set here.
-    pub fn damage(&self, slot: Slot) -> Option<&Damage> {
+impl Damages {
+    pub fn of(&self, slot: Slot) -> Option<&Damage> {
         self.damaged.get(&slot)
     }
 
-    /// Returns the logs that are known to lack something.
-    pub(crate) fn damaged(&self) -> impl Iterator<Item = Slot> {
+    pub fn slots(&self) -> impl Iterator<Item = Slot> {
         self.damaged.keys().copied()
     }
 
-    /// Returns the offset below which this replica's compaction has removed all that tombstones and markers made
-    /// obsolete.
-    pub(crate) fn cleaned(&self, slot: Slot) -> Offset {
-        self.live(slot).map_or(Offset::ZERO, |log| log.cleaned)
+    /// Forgets the damage that came from a checkpoint which recovery cannot use.
+    pub fn clear(&mut self) {
+        self.damaged.clear();
     }
 
-    /// Returns how much of [`Storage::cleaned`] a crash cannot undo.
-    pub(crate) fn cleaned_stored(&self, slot: Slot) -> Offset {
-        self.live(slot).map_or(Offset::ZERO, |log| log.cleaned_stored)
-    }
-
-    /// Sets whether checkpoints may hold [`Damage::removed`] and [`Damage::relinquished_end`], which releases
-    /// before feature level 10 cannot read.
-    pub(crate) fn store_removed(&mut self, may: bool) {
-        self.checkpoints.omits_removed = !may;
-    }
-
-    /// Returns the log's [`Damage::removed`].
-    pub(super) fn removed_to_store(&self, replicas: &dyn ReplicationStateSource, slot: Slot) -> Offset {
-        let log = self.live(slot).filter(|_| !self.checkpoints.omits_removed);
-        let is_needed = |removed: &Offset| log.is_some_and(|log| *removed > log.cleaned.max(log.start));
-        Some(replicas.removed(slot)).filter(is_needed).unwrap_or_default()
-    }
-
-    /// Tells the log's owner of the [`Damage::removed`] that it was stored with.
-    pub(super) fn restore_removed(&mut self, slot: Slot, removed: Offset) {
-        if removed > Offset::ZERO {
-            self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Removed(removed)));
-        }
-    }
-
-    /// Returns a value that changes whenever the log is truncated.
-    pub(crate) fn last_truncation(&self, slot: Slot) -> Lsn {
-        self.live(slot).map_or(Lsn::ZERO, |log| log.cut)
+    pub fn note_lost_logs(&mut self, are_lost: bool) {
+        self.has_lost_logs |= are_lost;
     }
 
     /// Whether a partition that has no log may have lost it. Only the first call after recovery can return `true`.
-    pub(crate) fn take_lost_logs(&mut self) -> bool {
+    pub fn take_lost_logs(&mut self) -> bool {
         std::mem::take(&mut self.has_lost_logs)
     }
 
-    /// Returns [`Damage::has_unconfirmed_epochs`], which [`Self::damage`] leaves out: such a log lacks nothing so far.
-    pub(crate) fn has_unconfirmed_epochs(&self, slot: Slot) -> bool {
-        self.live(slot).is_some_and(|log| log.has_unconfirmed_epochs)
-    }
-
-    pub(crate) fn confirm_epochs(&mut self, slot: Slot) {
-        if self.log_mut(slot).is_some_and(|log| std::mem::take(&mut log.has_unconfirmed_epochs)) {
-            self.compact_soon(slot);
-        }
-    }
-
     /// Sets [`Damage::is_tail_suspect`], without a bound on what is lost.
-    pub(crate) fn mark_tail_suspect(&mut self, slot: Slot, is_suspect: bool) {
-        if is_suspect || self.damaged.contains_key(&slot) {
-            self.change_damage(slot, |damage| {
+    pub fn mark_tail_suspect(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        slot: Slot,
+        is_suspect: bool,
+    ) {
+        if is_suspect || self.of(slot).is_some() {
+            self.change(core, agenda, slot, |damage| {
                 (damage.is_tail_suspect, damage.relinquished_end) = (is_suspect, None);
             });
         }
     }
 
     /// Makes the tail suspect, because the log may give up its records, which lie below `end`. Returns whether that is news.
-    pub(crate) fn relinquish_below(&mut self, slot: Slot, end: Offset) -> bool {
-        let is_known = self.damage(slot).is_some_and(|damage| {
+    pub fn relinquish_below(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        slot: Slot,
+        end: Offset,
+    ) -> bool {
+        let is_known = self.of(slot).is_some_and(|damage| {
             damage.is_tail_suspect && damage.relinquished_end.is_none_or(|known| known >= end)
         });
         if !is_known {
-            self.change_damage(slot, |damage| {
+            self.change(core, agenda, slot, |damage| {
                 (damage.is_tail_suspect, damage.relinquished_end) = (true, Some(end));
             });
         }
         !is_known
     }
 
-    pub(super) fn add_hole(&mut self, slot: Slot, hole: Range<Offset>) {
-        self.change_damage(slot, |damage| damage.add(hole));
-    }
-
-    /// Forgets the holes that a truncation or a new log start has removed.
-    pub(super) fn trim_damage(&mut self, slot: Slot) {
-        if self.damaged.contains_key(&slot) {
-            self.change_damage(slot, |_| {});
+    /// Notes that a segment must be written anew, and that it lacks the offsets `gap`.
+    pub fn on_damaged(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        slot: Slot,
+        segment: &SegmentMeta,
+        gap: Range<Offset>,
+    ) {
+        let first = core.logs.get(slot).map_or(segment.base, |log| log.start.max(segment.base));
+        if first < segment.end {
+            core.logs.close_if_last(slot, segment.base);
+            self.add_hole(
+                core,
+                agenda,
+                slot,
+                if gap.start.max(first) < gap.end { gap } else { first..first },
+            );
         }
     }
 
-    pub(super) fn change_damage(&mut self, slot: Slot, change: impl FnOnce(&mut Damage)) {
+    pub fn add_hole(&mut self, core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, hole: Range<Offset>) {
+        self.change(core, agenda, slot, |damage| damage.add(hole));
+    }
+
+    /// Forgets the holes that a truncation or a new log start has removed.
+    pub fn trim(&mut self, core: &mut StorageCore, agenda: &mut Agenda, slot: Slot) {
+        if self.of(slot).is_some() {
+            self.change(core, agenda, slot, |_| {});
+        }
+    }
+
+    pub fn change(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        slot: Slot,
+        change: impl FnOnce(&mut Damage),
+    ) {
         let before = self.damaged.remove(&slot).unwrap_or_default();
-        let Some(log) = self.live(slot) else { return };
+        let Some(log) = core.logs.live(slot) else { return };
         let mut damage = before.clone();
         change(&mut damage);
         damage.remove(Offset::ZERO..log.start);
         damage.remove(log.end..Offset(u64::MAX));
         damage.is_start_unknown &= damage.holes.first().is_some_and(|hole| hole.start == log.start);
         if damage != before {
-            self.on_replica_changed(slot);
-            self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
+            agenda.on_replica_changed(core, slot);
+            core.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
         }
         if damage != Damage::default() {
             self.damaged.insert(slot, damage);
         }
-    }
-
-    /// Has the next checkpoint come soon, and compaction look at the log again. Call this when a log becomes damaged or
-    /// whole.
-    pub(crate) fn on_replica_changed(&mut self, slot: Slot) {
-        self.checkpoints.want();
-        self.compact_soon(slot);
     }
 }
 

@@ -1,17 +1,19 @@
 //! The state of one log: its segments, its recent batches in memory, and the journal entries that are not applied to
 //! the segments yet.
 //!
-//! The shard's `Storage` owns each `PartitionLog`. A `PartitionLog` performs no disk operations: it only tracks pending work and records
+//! A `LogTable` owns each `PartitionLog`. A `PartitionLog` performs no disk operations: it only tracks pending work and records
 //! the results. An idle log uses memory only for the `PartitionLog` struct and its list of segments.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::ReadRequest;
 use super::index::IndexState;
 use super::task::{FileChange, LogTask};
 use crate::batch;
 use crate::ids::{Offset, PartitionId};
+use crate::log::checkpoint::LogState;
 use crate::log::disk::SegmentName;
 use crate::log::segment::SegmentMeta;
 use crate::log::{Lsn, Note};
@@ -91,15 +93,15 @@ pub(super) struct PartitionLog {
     pub leftover: Option<Box<FileChange>>,
     /// The file update in progress. Updates run one at a time, so that the log's files change in the right order.
     pub work: Option<Box<LogTask>>,
-    /// The log's sort key in the scheduling sets `Storage::waiting` and `Storage::busy`, or `None` if it is in neither.
+    /// The log's sort key in the scheduling sets of `MoveScheduler`, or `None` if it is in neither.
     /// The key is the position of the oldest journal entry that the segments still lack.
     pub key: Option<Lsn>,
     /// Whether the log is queued to have its journal entries applied to its segments. The queue is in `MoveScheduler`.
     pub is_move_due: bool,
     /// When retention next checks the log, in ms since the epoch. Normally this is when the first segment expires.
-    /// `Storage::expiries` holds the same value.
+    /// `RetentionSchedule` holds the same value.
     pub expiry_ms: Option<i64>,
-    /// The log's key in `Storage::rolls`, if it is there.
+    /// The log's key in `RollSchedule`, if it is there.
     pub roll_ms: Option<i64>,
     /// Journal position of the entry that dropped the log ([`Note::Dropped`]), if any. Lookups skip a dropped log.
     pub dropped: Option<Lsn>,
@@ -112,6 +114,17 @@ pub(super) struct PartitionLog {
     pub changes: u32,
     /// Number of the last checkpoint that includes the log, or 0 if there is none.
     pub checkpointed: u64,
+    pub handoff: HandoffStage,
+}
+
+/// How far a log is on its way to another shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum HandoffStage {
+    Staying,
+    /// The log's files are brought up to date while it still takes appends.
+    Leaving,
+    /// Nothing may change the log.
+    Frozen,
 }
 
 /// A batch that is kept in memory.
@@ -214,6 +227,7 @@ impl PartitionLog {
             is_hidden: false,
             changes: 0,
             checkpointed: 0,
+            handoff: HandoffStage::Staying,
         }
     }
 
@@ -381,7 +395,7 @@ impl PartitionLog {
     }
 
     /// Returns the requested batches from memory, starting with the batch that contains `wanted.from`.
-    pub fn find_in_tail(&self, wanted: super::ReadRequest) -> Vec<Bytes> {
+    pub fn find_in_tail(&self, wanted: ReadRequest) -> Vec<Bytes> {
         let first = self.tail.partition_point(|batch| batch.next <= wanted.from);
         let mut parts = Vec::new();
         let mut bytes = 0;
@@ -396,7 +410,30 @@ impl PartitionLog {
         parts
     }
 
+    /// Ends the appends to the last segment.
+    pub fn close_last_segment(&mut self) {
+        (self.is_last_segment_active, self.index) = (false, IndexState::Unknown);
+    }
+
     pub fn recount(&mut self) {
         self.segment_bytes = self.segments.iter().map(|s| s.bytes).sum();
+    }
+}
+
+/// Returns a snapshot of a log's segment state, in the form that a checkpoint records.
+pub(super) fn state_of(log: &PartitionLog) -> LogState {
+    LogState {
+        partition: log.partition,
+        moved: log.moved.lsn,
+        noted: log.moved.lsn,
+        start: log.moved.start,
+        end: log.moved.end,
+        high_watermark: Offset::ZERO,
+        cleaned: log.cleaned,
+        segments: log.segments.clone(),
+        epochs: Vec::new(),
+        producers: Vec::new(),
+        superseded: Vec::new(),
+        ledger: None,
     }
 }

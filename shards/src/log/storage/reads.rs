@@ -3,22 +3,24 @@
 //! Segments serve only the offsets before the batches in memory, and never offsets past the log end. A truncation
 //! lowers this bound at once, so reads never return truncated batches that are still in a file.
 
+use super::core::StorageCore;
+use super::damage::Damages;
 use super::log::PartitionLog;
+use super::scrub::Scrubber;
 use super::task::{FileChangeEffect, FileChanges, LogTask};
-use super::{FoundBatch, ReadFault, ReadLookup, ReadRequest, Storage, StorageEvent};
+use super::{FoundBatch, ReadFault, ReadLookup, ReadRequest, StorageEvent};
 use crate::ids::{Map, Offset};
 use crate::log::Slot;
-use crate::log::disk::{DiskError, DiskPurpose, OpNo};
-use crate::log::reader::{FinishedRead, ReadOutput, SegmentRead, TimestampRead, WindowContent};
+use crate::log::disk::{DiskError, DiskPurpose};
+use crate::log::reader::{FinishedRead, ReadOutput, SegmentRead, TimestampRead};
 use crate::log::segment::SegmentMeta;
-use crate::time::Instant;
 
 /// Maximum number of retries of a read whose file was removed or changed while the read was in flight.
 const TRIES_MAX: u8 = 32;
 
 /// Reads and timestamp searches that are waiting for the disk, keyed by the caller's ticket.
 #[derive(Debug, Default)]
-pub(super) struct PendingLogReads {
+pub(super) struct LogReads {
     pending: Map<u64, PendingLogRead>,
 }
 
@@ -63,45 +65,25 @@ fn readable(log: &PartitionLog) -> &[SegmentMeta] {
     }
 }
 
-impl Storage {
-    /// Reads batches, starting with the batch that contains `wanted.from`. May return fewer batches than are available.
-    ///
-    /// If the disk is needed, the result follows as a [`StorageEvent::Read`] with
-    /// this `ticket`. All pending reads and searches must have different tickets.
-    pub fn read(&mut self, now: Instant, slot: Slot, wanted: ReadRequest, ticket: u64) -> ReadLookup {
-        self.now = now;
-        self.begin_read(slot, wanted, DiskPurpose::Consumer, ticket, 0)
-    }
-
-    /// Like [`Self::read`], for a follower or a repair.
-    pub(crate) fn read_for_replica(
+impl LogReads {
+    pub fn begin_read(
         &mut self,
-        now: Instant,
+        core: &mut StorageCore,
+        damages: &Damages,
         slot: Slot,
-        wanted: ReadRequest,
-        ticket: u64,
-    ) -> ReadLookup {
-        self.now = now;
-        self.begin_read(slot, wanted, DiskPurpose::Replica, ticket, 0)
-    }
-
-    fn begin_read(
-        &mut self,
-        slot: Slot,
-        wanted: ReadRequest,
-        purpose: DiskPurpose,
+        (wanted, purpose): (ReadRequest, DiskPurpose),
         ticket: u64,
         tries: u8,
     ) -> ReadLookup {
-        let Some(log) = self.live(slot) else { return ReadLookup::Nothing };
+        let Some(log) = core.logs.live(slot) else { return ReadLookup::Nothing };
         let below = wanted.below.min(log.end);
         if wanted.from >= below {
             return ReadLookup::Nothing;
         }
-        let below = match self.damage(slot).and_then(|damage| damage.hole_from(wanted.from)) {
+        let below = match damages.of(slot).and_then(|damage| damage.hole_from(wanted.from)) {
             Some(hole) if hole.start <= wanted.from => {
                 let result = Err(ReadFault::Hole { from: hole.start, to: hole.end });
-                self.events.push_back(StorageEvent::Read { ticket, result });
+                core.events.push_back(StorageEvent::Read { ticket, result });
                 return ReadLookup::Later;
             }
             hole => hole.map_or(below, |hole| hole.start.min(below)),
@@ -111,7 +93,6 @@ impl Storage {
             let parts = log.find_in_tail(ReadRequest { below, ..wanted });
             return if parts.is_empty() { ReadLookup::Nothing } else { ReadLookup::Memory(parts) };
         }
-        let log = self.logs[slot.0 as usize].as_deref().expect("it was just found");
         let read = SegmentRead {
             ticket,
             slot,
@@ -123,9 +104,9 @@ impl Storage {
             is_urgent: wanted.is_urgent,
             segments: readable(log),
         };
-        self.reader.read_for(purpose, read);
+        core.reader.read_for(purpose, read);
         let what = LogReadKind::Read(wanted, purpose, below.min(tail_base));
-        self.reads.pending.insert(ticket, PendingLogRead { slot, what, tries });
+        self.pending.insert(ticket, PendingLogRead { slot, what, tries });
         ReadLookup::Later
     }
 
@@ -136,14 +117,14 @@ impl Storage {
     /// `ticket`.
     pub fn find_timestamp(
         &mut self,
-        now: Instant,
+        core: &mut StorageCore,
         slot: Slot,
         timestamp_ms: i64,
         below: Offset,
         ticket: u64,
     ) -> FoundBatch {
-        self.now = now;
         self.begin_find(
+            core,
             slot,
             LogTimestampSearch { timestamp_ms, from: Offset::ZERO, below, searched: Offset::ZERO },
             ticket,
@@ -151,8 +132,15 @@ impl Storage {
         )
     }
 
-    fn begin_find(&mut self, slot: Slot, find: LogTimestampSearch, ticket: u64, tries: u8) -> FoundBatch {
-        let Some(log) = self.live(slot) else { return FoundBatch::Nothing };
+    fn begin_find(
+        &mut self,
+        core: &mut StorageCore,
+        slot: Slot,
+        find: LogTimestampSearch,
+        ticket: u64,
+        tries: u8,
+    ) -> FoundBatch {
+        let Some(log) = core.logs.live(slot) else { return FoundBatch::Nothing };
         let LogTimestampSearch { timestamp_ms, .. } = find;
         let below = find.below.min(log.end);
         let from = find.from.max(log.start);
@@ -161,10 +149,9 @@ impl Storage {
             segment.max_timestamp_ms >= timestamp_ms && segment.base < in_segments && segment.end > from
         });
         if !is_there || from >= in_segments {
-            return self.find_in_memory(slot, timestamp_ms, below);
+            return find_in_memory(core, slot, timestamp_ms, below);
         }
-        let log = self.logs[slot.0 as usize].as_deref().expect("it was just found");
-        self.reader.find_timestamp(TimestampRead {
+        core.reader.find_timestamp(TimestampRead {
             ticket,
             slot,
             partition: log.partition,
@@ -174,65 +161,33 @@ impl Storage {
             segments: readable(log),
         });
         let what = LogReadKind::Find(LogTimestampSearch { searched: in_segments, ..find });
-        self.reads.pending.insert(ticket, PendingLogRead { slot, what, tries });
+        self.pending.insert(ticket, PendingLogRead { slot, what, tries });
         FoundBatch::Later
     }
 
-    fn find_in_memory(&self, slot: Slot, timestamp_ms: i64, below: Offset) -> FoundBatch {
-        let Some(log) = self.live(slot) else { return FoundBatch::Nothing };
-        let from = log.tail.partition_point(|b| b.max_timestamp_ms < timestamp_ms || b.next <= log.start);
-        // `max_timestamp_ms` may come from an earlier batch, which may
-        // have left memory. So each batch's own timestamp is checked.
-        let found = log.tail.range(from..).find(|b| b.timestamp_ms >= timestamp_ms && b.next > log.start);
-        match found {
-            Some(batch) if batch.next <= below => FoundBatch::Memory(batch.bytes.clone()),
-            _ => FoundBatch::Nothing,
-        }
-    }
-
-    /// Returns the largest timestamp before the given offset, without reading from the disk.
-    ///
-    /// The result may be too high. If the offset lies inside a segment, that whole segment's largest timestamp is used.
-    pub fn largest_timestamp(&self, slot: Slot, below: Offset) -> Option<i64> {
-        let log = self.live(slot)?;
-        let tail_base = log.tail_base();
-        let in_segments = log
-            .segments
-            .iter()
-            .filter(|segment| segment.base < below.min(tail_base) && segment.end > log.start)
-            .map(|segment| segment.max_timestamp_ms)
-            .max();
-        let after = log.tail.partition_point(|batch| batch.next <= below);
-        let in_memory = after.checked_sub(1).map(|at| log.tail[at].max_timestamp_ms);
-        in_segments.max(in_memory)
-    }
-
-    /// Hands the reader a window of an adopted segment.
-    pub(super) fn on_checked(&mut self, op: OpNo, content: WindowContent) {
-        self.reader.handle_checked(self.now, op, content);
-        self.process_events();
-    }
-
-    pub(super) fn drain_reader(&mut self) {
-        while let Some(FinishedRead { ticket, result }) = self.reader.poll_done() {
-            let pending = self.reads.pending.remove(&ticket).expect("each read ends once");
+    pub fn drain(&mut self, core: &mut StorageCore, damages: &Damages, scrubber: &mut Scrubber) {
+        while let Some(FinishedRead { ticket, result }) = core.reader.poll_done() {
+            let pending = self.pending.remove(&ticket).expect("each read ends once");
             match pending.what {
-                LogReadKind::Read(wanted, purpose, searched) => {
-                    self.on_read_done(ticket, pending, (wanted, purpose, searched), result);
-                }
-                LogReadKind::Find(find) => self.on_find_done(ticket, pending, find, result),
+                LogReadKind::Read(..) => self.on_read_done(core, damages, scrubber, ticket, pending, result),
+                LogReadKind::Find(_) => self.on_find_done(core, scrubber, ticket, pending, result),
             }
         }
     }
 
     fn on_read_done(
         &mut self,
+        core: &mut StorageCore,
+        damages: &Damages,
+        scrubber: &mut Scrubber,
         ticket: u64,
         pending: PendingLogRead,
-        (wanted, purpose, searched): (ReadRequest, DiskPurpose, Offset),
         result: Result<ReadOutput, ReadFault>,
     ) {
-        let PendingLogRead { slot, tries, .. } = pending;
+        let PendingLogRead { slot, tries, what: LogReadKind::Read(wanted, purpose, searched) } = pending
+        else {
+            unreachable!("the caller saw it")
+        };
         let result = match result {
             // The read ended in a gap that compaction has left. It continues after the gap, where the
             // batches in memory may begin. With `first_whole`, a gap is the only reason for an empty result.
@@ -241,53 +196,43 @@ impl Storage {
                     && (stretch.next > wanted.from || (wanted.first_whole && searched > wanted.from)) =>
             {
                 let from = if stretch.next > wanted.from { stretch.next } else { searched };
-                match self.begin_read(slot, ReadRequest { from, ..wanted }, purpose, ticket, tries) {
+                match self.begin_read(
+                    core,
+                    damages,
+                    slot,
+                    (ReadRequest { from, ..wanted }, purpose),
+                    ticket,
+                    tries,
+                ) {
                     ReadLookup::Later => return,
                     ReadLookup::Memory(parts) => Ok(parts),
                     ReadLookup::Nothing => Ok(Vec::new()),
                 }
             }
             Ok(stretch) => Ok(stretch.batches),
-            Err(ReadFault::Gone) if tries < TRIES_MAX && self.live(slot).is_some() => {
-                match self.begin_read(slot, wanted, purpose, ticket, tries + 1) {
+            Err(ReadFault::Gone) if tries < TRIES_MAX && core.logs.live(slot).is_some() => {
+                match self.begin_read(core, damages, slot, (wanted, purpose), ticket, tries + 1) {
                     ReadLookup::Later => return,
                     ReadLookup::Memory(parts) => Ok(parts),
                     ReadLookup::Nothing => Ok(Vec::new()),
                 }
             }
-            Err(fault) => Err(self.on_fault(slot, wanted.from, fault)),
+            Err(fault) => Err(on_fault(core, scrubber, slot, wanted.from, fault)),
         };
-        self.events.push_back(StorageEvent::Read { ticket, result });
-    }
-
-    /// Has the segment checked at which a read from `from` has failed. Returns the fault to report.
-    fn on_fault(&mut self, slot: Slot, from: Offset, fault: ReadFault) -> ReadFault {
-        match fault {
-            ReadFault::Damaged { file, .. } | ReadFault::Failed { file, .. } => {
-                self.check_segment(slot, file.base)
-            }
-            // The file was gone at every try, so it is not being replaced.
-            ReadFault::Gone => {
-                let log = self.live(slot);
-                let file = log.and_then(|log| Some(log.name(log.segments.iter().find(|s| s.end > from)?)));
-                if let Some(file) = file {
-                    self.check_folder(slot);
-                    return ReadFault::Failed { file, error: DiskError::Missing };
-                }
-            }
-            _ => {}
-        }
-        fault
+        core.events.push_back(StorageEvent::Read { ticket, result });
     }
 
     fn on_find_done(
         &mut self,
+        core: &mut StorageCore,
+        scrubber: &mut Scrubber,
         ticket: u64,
         pending: PendingLogRead,
-        find: LogTimestampSearch,
         result: Result<ReadOutput, ReadFault>,
     ) {
-        let PendingLogRead { slot, tries, .. } = pending;
+        let PendingLogRead { slot, tries, what: LogReadKind::Find(find) } = pending else {
+            unreachable!("the caller saw it")
+        };
         let again = match result {
             Ok(ReadOutput { batches, .. }) if !batches.is_empty() => Err(Ok(batches.into_iter().next())),
             // One job scans only a few segments, so it may end before `searched`.
@@ -297,17 +242,74 @@ impl Storage {
             // No batch up to `searched` matches. The search continues there,
             // because the next batches may have left memory meanwhile.
             Ok(_) => Ok((LogTimestampSearch { from: find.searched, ..find }, tries)),
-            Err(ReadFault::Gone) if tries < TRIES_MAX && self.live(slot).is_some() => Ok((find, tries + 1)),
-            Err(fault) => Err(Err(self.on_fault(slot, find.from, fault))),
+            Err(ReadFault::Gone) if tries < TRIES_MAX && core.logs.live(slot).is_some() => {
+                Ok((find, tries + 1))
+            }
+            Err(fault) => Err(Err(on_fault(core, scrubber, slot, find.from, fault))),
         };
         let result = match again {
-            Ok((find, tries)) => match self.begin_find(slot, find, ticket, tries) {
+            Ok((find, tries)) => match self.begin_find(core, slot, find, ticket, tries) {
                 FoundBatch::Later => return,
                 FoundBatch::Memory(bytes) => Ok(Some(bytes)),
                 FoundBatch::Nothing => Ok(None),
             },
             Err(result) => result,
         };
-        self.events.push_back(StorageEvent::FoundBatch { ticket, result });
+        core.events.push_back(StorageEvent::FoundBatch { ticket, result });
     }
+}
+
+fn find_in_memory(core: &StorageCore, slot: Slot, timestamp_ms: i64, below: Offset) -> FoundBatch {
+    let Some(log) = core.logs.live(slot) else { return FoundBatch::Nothing };
+    let from = log.tail.partition_point(|b| b.max_timestamp_ms < timestamp_ms || b.next <= log.start);
+    // `max_timestamp_ms` may come from an earlier batch, which may
+    // have left memory. So each batch's own timestamp is checked.
+    let found = log.tail.range(from..).find(|b| b.timestamp_ms >= timestamp_ms && b.next > log.start);
+    match found {
+        Some(batch) if batch.next <= below => FoundBatch::Memory(batch.bytes.clone()),
+        _ => FoundBatch::Nothing,
+    }
+}
+
+/// Returns the largest timestamp before the given offset, without reading from the disk.
+///
+/// The result may be too high. If the offset lies inside a segment, that whole segment's largest timestamp is used.
+pub(super) fn largest_timestamp(core: &StorageCore, slot: Slot, below: Offset) -> Option<i64> {
+    let log = core.logs.live(slot)?;
+    let tail_base = log.tail_base();
+    let in_segments = log
+        .segments
+        .iter()
+        .filter(|segment| segment.base < below.min(tail_base) && segment.end > log.start)
+        .map(|segment| segment.max_timestamp_ms)
+        .max();
+    let after = log.tail.partition_point(|batch| batch.next <= below);
+    let in_memory = after.checked_sub(1).map(|at| log.tail[at].max_timestamp_ms);
+    in_segments.max(in_memory)
+}
+
+/// Has the segment checked at which a read from `from` has failed. Returns the fault to report.
+fn on_fault(
+    core: &StorageCore,
+    scrubber: &mut Scrubber,
+    slot: Slot,
+    from: Offset,
+    fault: ReadFault,
+) -> ReadFault {
+    match fault {
+        ReadFault::Damaged { file, .. } | ReadFault::Failed { file, .. } => {
+            scrubber.check_segment(core, slot, file.base)
+        }
+        // The file was gone at every try, so it is not being replaced.
+        ReadFault::Gone => {
+            let log = core.logs.live(slot);
+            let file = log.and_then(|log| Some(log.name(log.segments.iter().find(|s| s.end > from)?)));
+            if let Some(file) = file {
+                scrubber.check_folder(core, slot);
+                return ReadFault::Failed { file, error: DiskError::Missing };
+            }
+        }
+        _ => {}
+    }
+    fault
 }

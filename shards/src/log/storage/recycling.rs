@@ -9,53 +9,65 @@
 //!
 //! Deletions run one at a time. If several segments share a file, the last deletion can therefore recycle the file.
 
-use super::{Storage, StorageOp};
-use crate::log::Slot;
-use crate::log::disk::{DiskEvent, DiskOp, FileName, FileNo, SECTOR, SegmentName};
+use std::collections::VecDeque;
 
-/// The current step in recycling a deleted segment's file as a journal file.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum RecycleStep {
-    ReadHeader,
-    Rename(FileNo),
-    Remove,
+use super::core::StorageCore;
+use super::disk_queue::{RecycleStep, StorageOp};
+use crate::log::Slot;
+use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SECTOR, SegmentName};
+
+#[derive(Debug, Default)]
+pub(super) struct Recycler {
+    /// Deleted segments whose files are queued for reuse by the journal, or else for removal. Only the first has a disk
+    /// operation in flight.
+    returns: VecDeque<(Slot, SegmentName)>,
 }
 
-impl Storage {
-    pub(super) fn queue_return(&mut self, slot: Slot, segment: SegmentName) {
-        self.retention.returns.push_back((slot, segment));
-        if self.retention.returns.len() == 1 {
-            self.issue_return(RecycleStep::ReadHeader);
+impl Recycler {
+    pub fn queue(&mut self, core: &mut StorageCore, slot: Slot, segment: SegmentName) {
+        self.returns.push_back((slot, segment));
+        if self.returns.len() == 1 {
+            self.issue(core, RecycleStep::ReadHeader);
         }
     }
 
-    fn issue_return(&mut self, step: RecycleStep) {
-        let Some(&(_, segment)) = self.retention.returns.front() else { return };
-        let (file, size) = (FileName::Segment(segment), self.config.journal.file_bytes);
-        self.issue(StorageOp::Recycle(step), |op| match step {
+    fn issue(&self, core: &mut StorageCore, step: RecycleStep) {
+        let Some(&(_, segment)) = self.returns.front() else { return };
+        let (file, size) = (FileName::Segment(segment), core.config.journal.file_bytes);
+        core.issue(StorageOp::Recycle(step), |op| match step {
             RecycleStep::ReadHeader => DiskOp::Read { op, file, position: 0, len: SECTOR as u32 },
             RecycleStep::Rename(to) => DiskOp::Return { op, segment, to, size },
             RecycleStep::Remove => DiskOp::Remove { op, file },
         });
     }
 
-    pub(super) fn on_return_event(&mut self, step: RecycleStep, event: DiskEvent) {
-        let journal = self.journal.as_mut().expect("a note comes from the journal");
+    /// Returns the log, the file and the result once a segment's file is gone.
+    pub fn handle(
+        &mut self,
+        core: &mut StorageCore,
+        step: RecycleStep,
+        event: DiskEvent,
+    ) -> Option<(Slot, FileName, Result<(), DiskError>)> {
+        let journal = core.journal.as_mut().expect("a note comes from the journal");
         let result = match (step, event) {
             (RecycleStep::ReadHeader, DiskEvent::Read { result, .. }) => {
                 let wanted = result.ok().and_then(|sector| journal.wants_back(&sector));
-                return self.issue_return(wanted.map_or(RecycleStep::Remove, RecycleStep::Rename));
+                self.issue(core, wanted.map_or(RecycleStep::Remove, RecycleStep::Rename));
+                return None;
             }
             (RecycleStep::Rename(file), DiskEvent::Done { result: Ok(()), .. }) => {
                 journal.take_back(file);
                 Ok(())
             }
-            (RecycleStep::Rename(_), _) => return self.issue_return(RecycleStep::Remove),
+            (RecycleStep::Rename(_), _) => {
+                self.issue(core, RecycleStep::Remove);
+                return None;
+            }
             (RecycleStep::Remove, DiskEvent::Done { result, .. }) => result,
             (step, event) => unreachable!("{event:?} answers no operation of {step:?}"),
         };
-        let (slot, segment) = self.retention.returns.pop_front().expect("the first segment is returning");
-        self.issue_return(RecycleStep::ReadHeader);
-        self.on_file_changed(slot, FileName::Segment(segment), result);
+        let (slot, segment) = self.returns.pop_front().expect("the first segment is returning");
+        self.issue(core, RecycleStep::ReadHeader);
+        Some((slot, FileName::Segment(segment), result))
     }
 }

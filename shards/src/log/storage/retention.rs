@@ -7,19 +7,19 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::ReplicationStateSource;
+use super::core::StorageCore;
 use super::log::PartitionLog;
-use super::{ReplicationStateSource, Storage, StorageEvent, StorageShutdown};
-use crate::ids::{Offset, PartitionId};
-use crate::log::disk::SegmentName;
+use super::moves::MoveScheduler;
+use crate::ids::Offset;
 use crate::log::journal::Urgency;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::SEGMENT_HEADER_BYTES;
-use crate::log::{Note, Slot};
+use crate::log::{Lsn, Note, Slot};
 use crate::time::Instant;
 
 /// Delay before retention is retried for a log whose expired segment could not be deleted.
 const RETRY_MS: i64 = 10_000;
-
 /// Timestamps that are ahead of the clock by more than this are ignored. A producer may send microseconds instead of
 /// milliseconds, which dates its records far in the future. Without this limit, the segment that holds such a record
 /// would never expire, nor would any later segment.
@@ -83,49 +83,40 @@ fn new_start(log: &PartitionLog, clocks: RetentionClocks, below: Offset) -> Offs
     start
 }
 
-/// When each log must be looked at next, and the files that retention gives back to the journal.
+/// When each log must be looked at next.
 #[derive(Default, Debug)]
 pub(super) struct RetentionSchedule {
-    /// Deleted segments whose files are queued for reuse by the journal, or else for removal. Only segments that began
-    /// as journal files qualify. The queue is processed one file at a time.
-    pub returns: VecDeque<(Slot, SegmentName)>,
     /// For each log, the time at which its first segment expires, in ms since the epoch.
-    pub expiries: BTreeSet<(i64, Slot)>,
-    /// For each log that waits for a roll, the time at which that is due, in ms since the epoch.
-    pub rolls: BTreeSet<(i64, Slot)>,
+    expiries: BTreeSet<(i64, Slot)>,
     /// Logs to check against their retention limits.
-    pub oversized: VecDeque<Slot>,
+    oversized: VecDeque<Slot>,
 }
 
-impl Storage {
-    /// Returns the size of each log, in bytes: its segments, and the records that are only in the journal.
-    pub fn log_bytes(&self) -> Vec<(PartitionId, u64)> {
-        self.slots().filter_map(|slot| Some((self.live(slot)?.partition, self.size_bytes(slot)))).collect()
-    }
+/// A new log start that the journal has accepted, and that is still to be applied to the log.
+pub(super) struct NewStart {
+    pub slot: Slot,
+    pub lsn: Lsn,
+    pub start: Offset,
+}
 
-    /// Estimates the size of a log from an offset on.
-    pub(crate) fn bytes_from(&self, slot: Slot, from: Offset) -> u64 {
-        let Some(log) = self.live(slot) else { return 0 };
-        let share = |bytes: u64, base: Offset, end: Offset| {
-            let later = end.0.saturating_sub(from.0.max(base.0));
-            (u128::from(bytes) * u128::from(later) / u128::from(end.0.saturating_sub(base.0).max(1))) as u64
-        };
-        let later = log.segments.iter().rev().take_while(|segment| segment.end > from);
-        later.map(|of| share(of.bytes, of.base, of.end)).sum::<u64>()
-            + share(log.unmoved_bytes, log.moved.end, log.end)
-    }
+enum RetentionCheck {
+    Started(NewStart),
+    /// A segment is due for deletion, but cannot be deleted yet.
+    Blocked,
+    Nothing,
+}
 
-    /// Has retention look at a log whose bounds have moved.
-    pub(crate) fn check_retention_soon(&mut self, slot: Slot) {
-        self.retention.oversized.push_back(slot);
+impl RetentionSchedule {
+    pub fn check_soon(&mut self, slot: Slot) {
+        self.oversized.push_back(slot);
     }
 
     /// Schedules a retention check for the time when the log's first segment expires. If the log has no segment yet,
     /// uses the time when its first batch expires.
-    pub(super) fn schedule_expiry(&mut self, slot: Slot) {
-        self.forget_expiry(slot);
-        let clocks = self.clocks();
-        let Some(log) = self.log_mut(slot) else { return };
+    pub fn schedule(&mut self, core: &mut StorageCore, slot: Slot) {
+        self.forget(core, slot);
+        let clocks = clocks(core);
+        let Some(log) = core.logs.get_mut(slot) else { return };
         log.grown.get_or_insert(clocks.now);
         let first = match log.tail.get(log.tail_moved) {
             _ if !log.segments.is_empty() => newest_ms(log, 0, clocks),
@@ -137,110 +128,109 @@ impl Storage {
             (true, Some(ms)) if log.dropped.is_none() => first.saturating_add(ms),
             _ => return,
         };
-        log.expiry_ms = Some(at);
-        self.retention.expiries.insert((at, slot));
+        self.set(log, slot, at);
     }
 
-    fn clocks(&self) -> RetentionClocks {
-        RetentionClocks { now: self.now, wall_ms: self.wall_ms() }
+    fn set(&mut self, log: &mut PartitionLog, slot: Slot, at_ms: i64) {
+        assert!(log.expiry_ms.is_none(), "a log has one timer");
+        log.expiry_ms = Some(at_ms);
+        self.expiries.insert((at_ms, slot));
     }
 
-    /// Returns the metadata of the log's first `count` segments, for computing their age. If `max_timestamp_ms` is
-    /// missing or far in the future, the segment's estimated last write time replaces it.
-    pub(super) fn aged(&self, log: &PartitionLog, count: usize) -> Vec<SegmentMeta> {
-        let clocks = self.clocks();
-        let aged = |at| SegmentMeta { max_timestamp_ms: newest_ms(log, at, clocks), ..log.segments[at] };
-        (0..count).map(aged).collect()
-    }
-
-    pub(super) fn forget_expiry(&mut self, slot: Slot) {
-        if let Some(at) = self.log_mut(slot).and_then(|log| log.expiry_ms.take()) {
-            self.retention.expiries.remove(&(at, slot));
+    pub fn forget(&mut self, core: &mut StorageCore, slot: Slot) {
+        if let Some(at) = core.logs.get_mut(slot).and_then(|log| log.expiry_ms.take()) {
+            let was_set = self.expiries.remove(&(at, slot));
+            assert!(was_set, "a log knows its timer");
         }
     }
 
-    pub(super) fn retention_due(&self) -> Option<Instant> {
-        if !self.is_running() || self.stop != StorageShutdown::No {
+    pub fn due(&self, core: &StorageCore) -> Option<Instant> {
+        if !core.is_serving() {
             return None;
         }
-        let &(at, _) = self.retention.expiries.first()?;
-        Some(self.deadline_from_wall_ms(at))
+        let &(at, _) = self.expiries.first()?;
+        Some(core.deadline_from_wall_ms(at))
     }
 
-    /// Advances the log start of all logs that exceed their limits on age or size.
-    pub(super) fn step_retention(&mut self, replicas: &dyn ReplicationStateSource) {
-        if self.stop != StorageShutdown::No {
-            return;
+    /// Writes a new start to the journal for the next log that exceeds its limit on age or size. The caller applies it,
+    /// and calls again.
+    pub fn poll_new_start(
+        &mut self,
+        core: &mut StorageCore,
+        moves: &mut MoveScheduler,
+        replicas: &dyn ReplicationStateSource,
+    ) -> Option<NewStart> {
+        if core.is_stopping() {
+            return None;
         }
-        let clocks = self.clocks();
-        while let Some(&(at, slot)) = self.retention.expiries.first()
+        let clocks = clocks(core);
+        while let Some(&(at, slot)) = self.expiries.first()
             && at <= clocks.wall_ms
         {
-            self.forget_expiry(slot);
-            if !self.enforce_retention(slot, clocks, replicas) {
-                self.recheck_retention(slot, clocks.wall_ms);
+            self.forget(core, slot);
+            match enforce_retention(core, moves, slot, clocks, replicas) {
+                RetentionCheck::Started(new) => return Some(new),
+                RetentionCheck::Blocked => {
+                    let log = core.logs.get_mut(slot).expect("only a live log is blocked");
+                    self.set(log, slot, clocks.wall_ms.saturating_add(RETRY_MS));
+                }
+                RetentionCheck::Nothing => {}
             }
         }
-        while let Some(slot) = self.retention.oversized.pop_front() {
-            self.enforce_retention(slot, clocks, replicas);
+        while let Some(slot) = self.oversized.pop_front() {
+            if let RetentionCheck::Started(new) = enforce_retention(core, moves, slot, clocks, replicas) {
+                return Some(new);
+            }
         }
+        None
     }
+}
 
-    /// Deletes the segments that exceed the log's retention time or size. Returns `false` if a segment is due for
-    /// deletion but cannot be deleted yet.
-    fn enforce_retention(
-        &mut self,
-        slot: Slot,
-        clocks: RetentionClocks,
-        replicas: &dyn ReplicationStateSource,
-    ) -> bool {
-        let Some(log) = self.live(slot) else { return true };
-        // Pending notes may change the segments. When they are applied, the log is examined again.
-        // So it is when a frozen log thaws.
-        if !log.notes.is_empty() || self.handoffs.is_frozen(slot) {
-            return true;
-        }
-        // Only segments can be deleted. So batches that expire in memory must be written to a segment first.
-        if log.segments.is_empty() && log.tail_moved < log.tail.len() && !log.is_move_due {
-            self.schedule_move(slot);
-            return false;
-        }
-        let below = replicas.high_watermark(slot);
-        let bounds = replicas.retained(slot).unwrap_or(Offset::ZERO..below);
-        let start = new_start(log, clocks, bounds.end.min(below)).max(bounds.start.min(below));
-        if start <= log.start {
-            // If the log start has advanced, the segments are due to be removed.
-            // Otherwise the high watermark keeps them from being deleted.
-            return log.start > log.moved.start;
-        }
-        let partition = log.partition;
-        let now = self.now;
-        let Some(journal) = self.journal.as_mut() else { return false };
-        let Ok(written) = journal.note(now, partition, Note::Started { start }, Urgency::Lazy) else {
-            return false;
-        };
-        tracing::debug!(%partition, %start, "retention advanced the log start");
-        self.apply_note(slot, written.lsn, Note::Started { start });
-        self.events.push_back(StorageEvent::Started { slot, start });
-        true
-    }
+fn clocks(core: &StorageCore) -> RetentionClocks {
+    RetentionClocks { now: core.now, wall_ms: core.wall_ms() }
+}
 
-    /// Schedules a write of the log's in-memory batches to a segment. The write waits until those batches are durable
-    /// in the journal.
-    pub(super) fn schedule_move(&mut self, slot: Slot) {
-        let Some(log) = self.log_mut(slot) else { return };
-        if let Some(last) = log.tail.back() {
-            let chunk = last.lsn.chunk;
-            log.is_move_due = true;
-            self.moves.due_logs.push_back((chunk, slot));
-        }
-    }
+/// Returns the metadata of the log's first `count` segments, for computing their age. If `max_timestamp_ms` is
+/// missing or far in the future, the segment's estimated last write time replaces it.
+pub(super) fn aged(core: &StorageCore, log: &PartitionLog, count: usize) -> Vec<SegmentMeta> {
+    let clocks = clocks(core);
+    let aged = |at| SegmentMeta { max_timestamp_ms: newest_ms(log, at, clocks), ..log.segments[at] };
+    (0..count).map(aged).collect()
+}
 
-    fn recheck_retention(&mut self, slot: Slot, now_ms: i64) {
-        let at = now_ms.saturating_add(RETRY_MS);
-        if let Some(log) = self.log_mut(slot) {
-            log.expiry_ms = Some(at);
-            self.retention.expiries.insert((at, slot));
-        }
+/// Writes the note that deletes the segments which exceed the log's retention time or size.
+fn enforce_retention(
+    core: &mut StorageCore,
+    moves: &mut MoveScheduler,
+    slot: Slot,
+    clocks: RetentionClocks,
+    replicas: &dyn ReplicationStateSource,
+) -> RetentionCheck {
+    let Some(log) = core.logs.live(slot) else { return RetentionCheck::Nothing };
+    // Pending notes may change the segments. When they are applied, the log is examined again.
+    // So it is when a frozen log thaws.
+    if !log.notes.is_empty() || core.logs.is_frozen(slot) {
+        return RetentionCheck::Nothing;
     }
+    // Only segments can be deleted. So batches that expire in memory must be written to a segment first.
+    if log.segments.is_empty() && log.tail_moved < log.tail.len() && !log.is_move_due {
+        moves.schedule_move(core, slot);
+        return RetentionCheck::Blocked;
+    }
+    let below = replicas.high_watermark(slot);
+    let bounds = replicas.retained(slot).unwrap_or(Offset::ZERO..below);
+    let start = new_start(log, clocks, bounds.end.min(below)).max(bounds.start.min(below));
+    if start <= log.start {
+        // If the log start has advanced, the segments are due to be removed.
+        // Otherwise the high watermark keeps them from being deleted.
+        return if log.start > log.moved.start { RetentionCheck::Nothing } else { RetentionCheck::Blocked };
+    }
+    let partition = log.partition;
+    let now = core.now;
+    let Some(journal) = core.journal.as_mut() else { return RetentionCheck::Blocked };
+    let Ok(written) = journal.note(now, partition, Note::Started { start }, Urgency::Lazy) else {
+        return RetentionCheck::Blocked;
+    };
+    tracing::debug!(%partition, %start, "retention advanced the log start");
+    RetentionCheck::Started(NewStart { slot, lsn: written.lsn, start })
 }

@@ -1,12 +1,78 @@
-//! Drives `Storage`: handles journal events, returns disk operations, and takes care of timeouts and shutdown.
+//! Drives `Storage`: gives each job its turn, passes on the events of the disk and the journal, and takes care of
+//! timeouts, the end of recovery and shutdown.
 
-use super::{ReplicationStateSource, Storage, StorageEvent, StorageOp, StoragePhase, StorageShutdown};
+use std::collections::VecDeque;
+
+use super::adoption::MoveMethod;
+use super::applier::Applier;
+use super::core::StorageShutdown;
+use super::disk_queue::StorageOp;
+use super::index::IndexState;
+use super::log::PendingNote;
+use super::recovery::{RecoveryOutcome, StorageRecovery};
+use super::retention::NewStart;
+use super::task::{FileChangeEffect, LogTask};
+use super::writes::MoveLimits;
+use super::{RecoverySource, RepairEvent, ReplicationStateSource, Storage, StorageEvent, compaction, mover};
+use crate::handoff::{DisputedLog, ShardPlacements};
 use crate::log::adopted::AdoptedReadStep;
-use crate::log::disk::{DiskEvent, DiskOp};
-use crate::log::journal::{AppendRefused, JournalEvent};
+use crate::log::disk::{DiskEvent, DiskOp, OpNo};
+use crate::log::journal::{AppendRefused, JournalEvent, OPS_FROM, RecoveryReport};
+use crate::log::reader::WindowContent;
+use crate::log::{FatalReason, Note, Slot};
 use crate::time::Instant;
 
 impl Storage {
+    /// Handles the result of a disk operation.
+    pub fn handle(&mut self, now: Instant, event: DiskEvent) {
+        self.core.now = now;
+        if self.core.is_over() {
+            return;
+        }
+        let event = match self.core.io.translate_back(event, self.core.wall_ms()) {
+            AdoptedReadStep::Disk(op) => return self.core.io.push_view_read(op),
+            AdoptedReadStep::Checked(op, content) => return self.on_checked(op, content),
+            AdoptedReadStep::Done(event) => event,
+        };
+        if !matches!(event, DiskEvent::Read { .. }) {
+            self.core.reader.on_written(now);
+        }
+        if event.op() >= OPS_FROM {
+            if let Some(journal) = &mut self.core.journal {
+                journal.handle(now, event);
+            }
+        } else if let Some(what) = self.core.io.complete(event.op()) {
+            self.on_done(what, event);
+        } else if !self.compactor.handle(&event) {
+            self.core.reader.handle(now, &event);
+        }
+        self.process_events();
+    }
+
+    /// Handles the timeout that [`Self::poll_timeout`] announced. [`Self::poll_op`] returns the resulting operations.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        self.core.now = now;
+        if self.core.is_over() {
+            return;
+        }
+        if let Some(journal) = &mut self.core.journal {
+            journal.handle_timeout(now);
+        }
+        self.process_events();
+    }
+
+    /// Returns the next event. Events come in the order in which they occurred.
+    pub fn poll_event(&mut self) -> Option<StorageEvent> {
+        if let Some(event) = self.core.events.pop_front() {
+            return Some(event);
+        }
+        if self.core.is_over() {
+            return None;
+        }
+        self.pump();
+        self.core.events.pop_front()
+    }
+
     /// Returns the next disk operation.
     ///
     /// After passing in a group of inputs, the caller must take all pending events and then all pending operations. It
@@ -17,165 +83,186 @@ impl Storage {
         if let Some(op) = &op
             && !matches!(op, DiskOp::Read { .. })
         {
-            self.reader.on_write(now);
+            self.core.reader.on_write(now);
         }
         op
     }
 
     /// Returns the next operation to submit to the disk.
-    ///
-    /// Some segments are hard links to journal files, and so have the journal's format. A read of such a segment is
-    /// translated into reads of the underlying journal file.
     fn poll_physical_op(&mut self, now: Instant, replicas: &dyn ReplicationStateSource) -> Option<DiskOp> {
         while let Some(op) = self.poll_logical_op(now, replicas) {
-            if matches!(&op, DiskOp::Read { op, .. } if matches!(self.in_flight.get(op), Some(StorageOp::Recycle(_))))
-            {
-                return Some(op);
-            }
-            match self.adopted_reads.begin(op) {
+            match self.core.io.translate(op) {
                 AdoptedReadStep::Disk(op) => return Some(op),
                 AdoptedReadStep::Done(event) => self.handle(now, event),
                 AdoptedReadStep::Checked(op, content) => self.on_checked(op, content),
             }
         }
-        self.view_reads.pop_front().filter(|_| !self.is_over())
+        self.core.io.pop_view_read().filter(|_| !self.core.is_over())
     }
 
     fn poll_logical_op(&mut self, now: Instant, replicas: &dyn ReplicationStateSource) -> Option<DiskOp> {
-        self.now = now;
-        if self.is_over() {
+        self.core.now = now;
+        if self.core.is_over() {
             return None;
         }
         self.pump();
-        if let Some(op) = self.ops.pop_front() {
+        if let Some(op) = self.core.io.pop() {
             return Some(op);
         }
-        self.step_recovery();
-        self.step_rolls();
-        self.step_compaction(replicas);
-        self.step_adoptions(replicas);
-        self.step_outgoing_handoffs();
-        self.begin_file_updates(replicas);
-        if self.has_pending_compaction_checks() {
-            // A note was applied without a disk operation, and may have made a log due for compaction.
-            self.step_compaction(replicas);
+        if self.core.is_recovering() {
+            self.with_recovery(StorageRecovery::step);
         }
-        if self.is_running() {
-            self.step_borrowed_budget();
-            self.step_scrub(replicas);
-            self.step_segment_rewrite(replicas);
-            self.step_retention(replicas);
-            self.step_checkpoint(replicas);
-            if self.checkpoints.target().is_some() {
+        self.agenda.rolls.step(&mut self.core, &mut self.agenda.moves, &mut self.agenda.compactions);
+        self.advance_compaction(replicas);
+        self.adoptions.step(&mut self.core, &mut self.agenda, &self.backlog, &self.removals, replicas);
+        self.step_handoff();
+        self.begin_file_updates(replicas);
+        if self.compactor.has_pending_checks(&self.core, &self.agenda) {
+            // A note was applied without a disk operation, and may have made a log due for compaction.
+            self.advance_compaction(replicas);
+        }
+        if self.core.is_running() {
+            if let Some(budget) = &mut self.budget {
+                budget.step(&mut self.core, &mut self.backlog);
+            }
+            self.scrubber.step(&mut self.core, &mut self.agenda, &self.backlog, &mut self.damages, replicas);
+            self.rewriter.step(
+                &mut self.core,
+                &mut self.agenda,
+                &mut self.damages,
+                &mut self.scrubber,
+                replicas,
+            );
+            self.advance_log_starts(replicas);
+            self.advance_checkpoint(replicas);
+            if self.checkpointer.target().is_some() {
                 // The checkpoint may have begun without an event. No later turn would begin the work that it waits for.
                 self.begin_file_updates(replicas);
-                self.step_retention(replicas);
-                self.step_checkpoint(replicas);
+                self.advance_log_starts(replicas);
+                self.advance_checkpoint(replicas);
             }
         }
         self.finish_shutdown();
-        if self.is_over() {
+        if self.core.is_over() {
             return None;
         }
         // The events of restored logs must be drained before any of these logs is read.
-        if matches!(self.phase, StoragePhase::Recovering(_)) && !self.events.is_empty() {
-            return self.ops.pop_front();
+        if self.core.is_recovering() && !self.core.events.is_empty() {
+            return self.core.io.pop();
         }
-        self.poll_journal_op(now).or_else(|| self.ops.pop_front()).or_else(|| self.poll_reader_op())
+        self.poll_journal_op(now).or_else(|| self.core.io.pop()).or_else(|| self.poll_reader_op())
     }
 
     fn poll_journal_op(&mut self, now: Instant) -> Option<DiskOp> {
-        let is_behind = !self.is_running() && self.unmoved_bytes > self.config.unmoved_bytes_max;
-        let is_moving = self.moves.tasks_in_flight > 0;
-        let journal = self.journal.as_mut()?;
+        let is_behind =
+            !self.core.is_running() && self.backlog.unmoved_bytes() > self.core.config.unmoved_bytes_max;
+        let is_moving = self.agenda.moves.tasks_in_flight() > 0;
+        let journal = self.core.journal.as_mut()?;
         journal.pause_replay(is_behind && is_moving);
         journal.poll_op(now)
     }
 
     fn poll_reader_op(&mut self) -> Option<DiskOp> {
-        self.reader.note_behind(self.unmoved_bytes > self.config.unmoved_bytes_soft);
-        let next = &mut self.last_op;
-        let op = self.reader.poll_op(self.now, || {
-            *next += 1;
-            crate::log::disk::OpNo(*next)
-        });
-        self.drain_reader();
+        self.core.reader.note_behind(self.backlog.unmoved_bytes() > self.core.config.unmoved_bytes_soft);
+        let op = self.core.reader.poll_op(self.core.now, || self.core.io.next_op());
+        self.reads.drain(&mut self.core, &self.damages, &mut self.scrubber);
         op
     }
 
     /// Returns when to call [`Self::handle_timeout`]. Calls to [`Self::poll_op`] may change this deadline.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        if self.is_over() {
+        if self.core.is_over() {
             return None;
         }
-        let journal = self.journal.as_ref().and_then(|journal| journal.poll_timeout());
+        let journal = self.core.journal.as_ref().and_then(|journal| journal.poll_timeout());
         // A checkpoint encodes its logs over several turns, so that other inputs are not held up.
-        let turn = self.checkpoint_can_progress().then_some(self.now);
-        let reads = self.reader.poll_timeout(self.now);
-        let others =
-            [reads, self.retention_due(), self.roll_due(), self.compaction_due(), self.checkpoint_due()];
-        let repairs = [self.scrub_due(), self.rewrite_due(), self.borrowing_due()];
-        let all = [journal, self.no_space_until, turn, self.adoptions.due()].into_iter().chain(others);
+        let turn = self.checkpointer.can_progress(&self.core).then_some(self.core.now);
+        let reads = self.core.reader.poll_timeout(self.core.now);
+        let others = [
+            reads,
+            self.agenda.retention.due(&self.core),
+            self.agenda.rolls.due(&self.core),
+            self.compactor.due(&self.core, &self.agenda),
+            self.checkpointer.due(&self.core, &self.agenda),
+        ];
+        let borrowing =
+            self.budget.as_ref().and_then(|budget| budget.due()).filter(|_| self.core.is_running());
+        let repairs = [self.scrubber.due(&self.core), self.rewriter.due(), borrowing];
+        let all = [journal, self.core.no_space_until(), turn, self.adoptions.due()].into_iter().chain(others);
         all.chain(repairs).flatten().min()
     }
 
+    /// Hands the reader a window of an adopted segment.
+    fn on_checked(&mut self, op: OpNo, content: WindowContent) {
+        self.core.reader.handle_checked(self.core.now, op, content);
+        self.process_events();
+    }
+
     /// Runs after each input: handles the events of the journal and the reader, and advances any shutdown in progress.
-    pub(super) fn process_events(&mut self) {
-        if self.no_space_until.is_some_and(|at| at <= self.now) {
-            self.no_space_until = None;
-        }
-        self.compactions.begin_turn();
+    fn process_events(&mut self) {
+        self.core.end_no_space_pause();
+        self.compactor.begin_turn();
         self.pump();
-        self.drain_reader();
-        let journal = self.journal.as_deref();
+        self.reads.drain(&mut self.core, &self.damages, &mut self.scrubber);
+        let journal = self.core.journal.as_deref();
         let has_tried =
             |_: &mut _| journal.is_some_and(|journal| journal.stats().files > 0 || journal.cannot_grow());
-        self.events.extend(self.unreported.take_if(has_tried).map(StorageEvent::Recovered));
-        if self.is_running() && !self.moves.parked.is_empty() && !self.journal_comes_first() {
-            self.unpark();
+        self.core.events.extend(self.unreported.take_if(has_tried).map(StorageEvent::Recovered));
+        if self.core.is_running() && self.agenda.moves.has_parked() && !self.core.journal_comes_first() {
+            self.agenda.moves.unpark(&mut self.core);
         }
         // On a full disk, the journal has no room for the notes of
         // pending drops. The clean checkpoint records them instead.
-        if self.stop == StorageShutdown::Dropping
-            && self.is_running()
+        if self.core.shutdown() == StorageShutdown::Dropping
+            && self.core.is_running()
             && self.write_drops() != Err(AppendRefused::Overloaded)
         {
-            self.stop = StorageShutdown::Flushing;
-            let journal = self.journal.as_mut().expect("the storage is running");
+            self.core.advance_shutdown(StorageShutdown::Flushing);
+            let journal = self.core.journal.as_mut().expect("the storage is running");
             // The last checkpoint then need not name the departed logs, and older releases can read it.
-            if !self.handoffs.departed.is_empty() {
-                journal.roll_file(self.now);
+            if self.removals.has_departures() {
+                journal.roll_file(self.core.now);
             }
             journal.stop();
             self.pump();
         }
     }
 
-    pub(super) fn pump(&mut self) {
-        while let Some(event) = self.journal.as_mut().and_then(|journal| journal.poll_event()) {
+    fn pump(&mut self) {
+        while let Some(event) = self.core.journal.as_mut().and_then(|journal| journal.poll_event()) {
             match event {
                 JournalEvent::Replayed { partition, header, base, lsn, bytes } => {
-                    self.replay_batch(partition, &header, base, lsn, bytes);
+                    self.with_recovery(|recovery, applier| {
+                        recovery.replay_batch(applier, partition, &header, base, lsn, bytes)
+                    });
                 }
                 JournalEvent::ReplayedNote { partition, note, lsn } => {
-                    self.replay_note(partition, note, lsn);
+                    self.with_recovery(|recovery, applier| {
+                        recovery.replay_note(applier, partition, note, lsn)
+                    });
                 }
-                JournalEvent::ReplayedMark { partition, mark, lsn } if self.is_repair_enabled => {
-                    self.replay_mark(partition, mark, lsn);
+                JournalEvent::ReplayedMark { partition, mark, lsn } if self.core.is_repair_enabled => {
+                    self.with_recovery(|recovery, applier| {
+                        recovery.replay_mark(applier.core, partition, mark, lsn)
+                    });
                 }
                 JournalEvent::ReplayedMark { .. } => {}
-                JournalEvent::Lost { partition, upto } => self.on_lost(partition, upto),
-                JournalEvent::CheckpointOutdated => self.recover_without_checkpoint(),
-                JournalEvent::Recovered(report) => self.on_journal_recovered(report),
-                JournalEvent::Flushed { upto } => {
-                    self.flushed = upto.0;
-                    self.events.push_back(StorageEvent::Flushed { upto });
+                JournalEvent::Lost { partition, upto } => {
+                    self.with_recovery(|recovery, applier| recovery.on_lost(applier, partition, upto))
                 }
-                JournalEvent::BacklogCleared => self.events.push_back(StorageEvent::BacklogCleared),
+                JournalEvent::CheckpointOutdated => {
+                    self.with_recovery(StorageRecovery::restart_without_checkpoint)
+                }
+                JournalEvent::Recovered(report) => self.end_recovery(report),
+                JournalEvent::Flushed { upto } => {
+                    self.core.flushed = upto.0;
+                    self.core.events.push_back(StorageEvent::Flushed { upto });
+                }
+                JournalEvent::BacklogCleared => self.core.events.push_back(StorageEvent::BacklogCleared),
                 JournalEvent::Room => self.on_room(),
                 JournalEvent::Stopped => self.on_journal_stopped(),
                 JournalEvent::Fatal(reason) => {
-                    self.fail(reason);
+                    self.core.fail(reason);
                     return;
                 }
             }
@@ -184,60 +271,297 @@ impl Storage {
 
     fn on_room(&mut self) {
         let _ = self.write_drops();
-        self.events.push_back(StorageEvent::Room);
+        self.core.events.push_back(StorageEvent::Room);
     }
 
-    /// Writes the queued `Note::Dropped` entries, which record log deletions, to the journal. An entry stays queued
-    /// while the journal has no room for it. Returns an error if the journal refuses one.
-    pub(super) fn write_drops(&mut self) -> Result<(), AppendRefused> {
-        while let Some(&slot) = self.removals.unjournaled_drops.front() {
-            let Some(log) = self.log_mut(slot) else {
-                self.removals.unjournaled_drops.pop_front();
-                continue;
+    /// Passes the result of a disk operation to the job that issued it. The journal, the reader and the compaction job
+    /// recognize their own.
+    fn on_done(&mut self, what: StorageOp, event: DiskEvent) {
+        let Self { core, agenda, backlog, adoptions, removals, damages, scrubber, .. } = self;
+        match (what, event) {
+            (StorageOp::Put(slot), DiskEvent::Written { result, .. } | DiskEvent::Done { result, .. }) => {
+                mover::on_put(core, agenda, backlog, adoptions, slot, result);
+            }
+            (StorageOp::PutIndex(slot), DiskEvent::Written { result, .. }) => {
+                mover::on_put_index(core, agenda, backlog, adoptions, slot, result)
+            }
+            (StorageOp::List(slot), DiskEvent::FolderListed { result, .. }) => {
+                self.mover.on_listed(core, agenda, damages, scrubber, slot, result)
+            }
+            (StorageOp::Read(slot), DiskEvent::Read { result, .. }) => {
+                self.mover.on_read(core, agenda, damages, slot, result)
+            }
+            (StorageOp::FileChanges(_, file), DiskEvent::Synced { result: Err(error), .. }) => {
+                core.fail(FatalReason::SegmentFailed { file, error });
+            }
+            (
+                StorageOp::FileChanges(slot, file),
+                DiskEvent::Done { result, .. }
+                | DiskEvent::Written { result, .. }
+                | DiskEvent::Synced { result, .. },
+            ) => self.mover.on_file_changed(core, agenda, slot, file, result),
+            (StorageOp::Recycle(step), event) => self.mover.on_recycled(core, agenda, step, event),
+            (
+                StorageOp::RemoveFolder(_)
+                | StorageOp::SyncFolderRemoval(_)
+                | StorageOp::RemoveOrphan(_)
+                | StorageOp::SyncOrphan(_),
+                event,
+            ) => removals.handle(core, agenda, what, event),
+            (StorageOp::RemoveObsolete(name), event) => {
+                core.log_failure(&event, "cannot remove a file that belongs to no log");
+                compaction::on_obsolete_removed(core, agenda, name);
+            }
+            (StorageOp::SyncFile(slot, file), DiskEvent::Synced { result, .. }) => {
+                self.checkpointer.on_synced(core, agenda, scrubber, slot, Some(file), result)
+            }
+            (
+                StorageOp::SyncFolder(slot),
+                DiskEvent::Synced { result, .. } | DiskEvent::Done { result, .. },
+            ) => {
+                self.checkpointer.on_synced(core, agenda, scrubber, slot, None, result);
+            }
+            (StorageOp::ReplaceCheckpoint, DiskEvent::Done { result, .. }) => {
+                self.checkpointer.on_replaced(core, agenda, removals, result);
+                self.handoffs.on_checkpoint(agenda.checkpoint.completed());
+            }
+            (StorageOp::SyncForHandoff(slot, file), event) => {
+                self.handoffs.on_synced(core, scrubber, slot, file, event)
+            }
+            (StorageOp::Recovery, event) => {
+                self.with_recovery(|recovery, applier| recovery.handle(applier, event))
+            }
+            (StorageOp::Scrub, event) => scrubber.handle(core, agenda, damages, event),
+            (StorageOp::Rewrite, event) => self.rewriter.handle(core, event),
+            (what, event) => unreachable!("{event:?} answers no operation of {what:?}"),
+        }
+    }
+
+    /// Starts pending file updates, such as segment writes and truncations, for as many logs as the limits allow.
+    fn begin_file_updates(&mut self, replicas: &dyn ReplicationStateSource) {
+        if self.core.is_disk_full() || !self.core.can_move() {
+            return;
+        }
+        loop {
+            let is_behind = self.backlog.is_behind(&self.core, self.adoptions.is_waiting());
+            if !self.agenda.moves.has_room(&self.core, is_behind) || self.core.has_failed() {
+                return;
+            }
+            let Some(slot) =
+                self.agenda.moves.next_to_work_on(&mut self.core, is_behind, self.checkpointer.target())
+            else {
+                return self.mover.report_leftovers(&self.core, &self.agenda);
             };
-            let partition = log.partition;
-            let note = crate::log::Note::Dropped;
-            let now = self.now;
-            let journal = self.journal.as_mut().expect("only running storage drops one");
-            match journal.note(now, partition, note, crate::log::journal::Urgency::Sync) {
-                Ok(noted) => {
-                    self.removals.unjournaled_drops.pop_front();
-                    self.apply_note(slot, noted.lsn, note);
-                }
-                Err(refused) => return Err(refused),
-            }
-        }
-        Ok(())
-    }
-
-    /// Dispatches the result of a disk operation that `Storage` itself issued. The journal, the reader and the
-    /// compaction job handle the results of their own operations.
-    pub(super) fn on_done(&mut self, what: StorageOp, event: DiskEvent) {
-        match what {
-            StorageOp::Recycle(step) => self.on_return_event(step, event),
-            StorageOp::Recovery => self.on_recovery_event(event),
-            StorageOp::SyncForHandoff(slot, file) => self.on_leaving_synced(slot, file, event),
-            StorageOp::Scrub => self.on_scrub_event(event),
-            StorageOp::Rewrite => self.on_rewrite_event(event),
-            StorageOp::SyncFile(..) | StorageOp::SyncFolder(..) | StorageOp::ReplaceCheckpoint => {
-                self.on_checkpoint_event(what, event);
-            }
-            StorageOp::RemoveOrphan(partition) => {
-                self.log_failure(&event, "cannot remove a folder that belongs to no log");
-                self.issue(StorageOp::SyncOrphan(partition), |op| DiskOp::SyncFolder { op, partition });
-            }
-            StorageOp::SyncOrphan(partition) => self.folder_removed(partition),
-            StorageOp::RemoveObsolete(name) => {
-                self.log_failure(&event, "cannot remove a file that belongs to no log");
-                self.on_old_removed(name);
-            }
-            _ => self.on_task_event(what, event),
+            while self.begin_next_task(slot, replicas) {}
+            self.agenda.moves.rekey(&mut self.core, slot);
         }
     }
 
-    pub(super) fn log_failure(&self, event: &DiskEvent, what: &'static str) {
-        if let DiskEvent::Done { result: Err(error), .. } = event {
-            tracing::warn!(shard = %self.config.journal.shard, %error, "{what}; leaving it on the disk");
+    /// Begins the next task on a log's files, if possible. Examples are a segment write and a truncation.
+    ///
+    /// Returns `true` if the caller should call again, because the task completed without any disk operation.
+    fn begin_next_task(&mut self, slot: Slot, replicas: &dyn ReplicationStateSource) -> bool {
+        let flushed = self.core.flushed;
+        let Some(log) = self.core.logs.get(slot) else { return false };
+        let partition = log.partition;
+        // The replay may still show that the log is damaged, and truncated or removed
+        // data could not be restored. So the note waits until the replay has ended.
+        if self.core.is_recovering() && (log.dropped.is_some() || log.starts_with_note()) {
+            self.agenda.moves.park(&mut self.core, slot);
+            return false;
+        }
+        if let Some(dropped) = log.dropped {
+            if !self.removals.is_next(partition, slot) {
+                // The folder of an earlier log of the partition must be
+                // removed first. That log may still have work under way.
+                self.agenda.moves.wait(&mut self.core, slot);
+            } else if dropped.chunk <= flushed && !self.waits_for_compaction(slot) {
+                self.removals.remove_folder(&mut self.core, &mut self.agenda, slot);
+            }
+            return false;
+        }
+        if self.removals.delays(partition, slot) {
+            self.agenda.moves.wait(&mut self.core, slot);
+            return false;
+        }
+        if !self.core.has_no_stray_files(log) {
+            self.agenda.moves.set_task(&mut self.core, slot, LogTask::List);
+            self.core.issue(StorageOp::List(slot), |op| DiskOp::ListFolder { op, partition });
+            return false;
+        }
+        if let Some(leftover) = &log.leftover {
+            let todo = VecDeque::from([**leftover]);
+            return self.mover.change_files(
+                &mut self.core,
+                &mut self.agenda,
+                slot,
+                &[],
+                todo,
+                FileChangeEffect::Cleared,
+            );
+        }
+        let batch = log.tail.get(log.tail_moved).map(|batch| batch.lsn);
+        if let Some(&noticed) = log.notes.front()
+            && log.starts_with_note()
+        {
+            return noticed.lsn.chunk <= flushed && self.begin_note_task(slot, noticed);
+        }
+        if batch.is_none_or(|batch| batch.chunk > flushed) {
+            return false;
+        }
+        // No note follows that may free space.
+        if self.core.journal_comes_first() && log.notes.is_empty() {
+            self.agenda.moves.park(&mut self.core, slot);
+            return false;
+        }
+        if let Some(noticed) = log.early_start(flushed).filter(|_| self.core.is_running()) {
+            return self.begin_note_task(slot, noticed);
+        }
+        let upto = match self.adoptions.route(&self.core, &self.backlog, &self.removals, slot, replicas) {
+            MoveMethod::Copy(upto) => upto,
+            MoveMethod::Wait => {
+                self.adoptions.wait(&mut self.core, &mut self.agenda, slot);
+                return false;
+            }
+            MoveMethod::Adopt(offer) => {
+                self.adoptions.begin(&mut self.core, &mut self.agenda, slot, offer);
+                return false;
+            }
+        };
+        if log.is_last_segment_active && matches!(log.index, IndexState::Unknown) {
+            return mover::begin_load_index(&mut self.core, &mut self.agenda, slot);
+        }
+        let arrived_ms = self.core.wall_ms_at(log.tail[log.tail_moved].arrived);
+        mover::begin_move(&mut self.core, &mut self.agenda, slot, MoveLimits { flushed: upto, arrived_ms });
+        false
+    }
+
+    /// Suspends updates to the log's files while a compaction is using those files. Returns `true` if it suspended
+    /// them.
+    ///
+    /// Also cancels a running compaction of the log. Updates resume once the compaction has ended, or once the files
+    /// that it replaced are removed.
+    fn waits_for_compaction(&mut self, slot: Slot) -> bool {
+        let Some(log) = self.core.logs.get(slot) else { return false };
+        let partition = log.partition;
+        let is_running = self.compactor.is_compacting(slot);
+        let is_removing = self.core.io.is_removing_obsolete(Some(partition));
+        let is_cancelled = self.rewriter.is_cancelling(slot);
+        if !is_running && !is_removing && !is_cancelled {
+            return false;
+        }
+        self.agenda.moves.hold(&mut self.core, slot);
+        if is_running {
+            self.compactor.cancel(&mut self.core, &mut self.agenda, &mut self.scrubber);
+        }
+        true
+    }
+
+    fn begin_note_task(&mut self, slot: Slot, noticed: PendingNote) -> bool {
+        if compaction::changes_segments(&self.core, slot, noticed.note) && self.waits_for_compaction(slot) {
+            return false;
+        }
+        self.mover.begin_note(&mut self.core, &mut self.agenda, slot, noticed)
+    }
+
+    fn advance_compaction(&mut self, replicas: &dyn ReplicationStateSource) {
+        let Self { core, agenda, damages, scrubber, .. } = self;
+        self.compactor.step(core, agenda, damages, scrubber, self.rewriter.slot(), replicas);
+    }
+
+    /// Advances the log start of all logs that exceed their limits on age or size.
+    fn advance_log_starts(&mut self, replicas: &dyn ReplicationStateSource) {
+        while let Some(NewStart { slot, lsn, start }) =
+            self.agenda.retention.poll_new_start(&mut self.core, &mut self.agenda.moves, replicas)
+        {
+            self.on_noted(slot, lsn, Note::Started { start });
+            self.core.events.push_back(StorageEvent::Started { slot, start });
+        }
+    }
+
+    /// Continues the checkpoint in progress, or begins one if it is due.
+    fn advance_checkpoint(&mut self, replicas: &dyn ReplicationStateSource) {
+        let is_settled = self.core.is_settling()
+            && !self.is_writing_segments()
+            && !self.core.io.is_removing_obsolete(None);
+        self.checkpointer.begin_if_due(
+            &self.core,
+            &mut self.agenda,
+            self.adoptions.waits_after(),
+            is_settled,
+        );
+        self.checkpointer.step(&mut self.core, &mut self.agenda, &mut self.removals, &self.damages, replicas);
+    }
+
+    /// Whether a compaction or a repair is writing segments.
+    fn is_writing_segments(&self) -> bool {
+        self.compactor.is_busy() || self.rewriter.slot().is_some()
+    }
+
+    fn step_handoff(&mut self) {
+        let Some(slot) = self.handoffs.leaving() else { return };
+        // A checkpoint that has taken over the log's syncs may not have made them yet.
+        let is_in_use = self.checkpointer.is_syncing_log(slot)
+            || self.compactor.is_compacting(slot)
+            || self.rewriter.slot() == Some(slot)
+            || self.core.io.is_removing_obsolete(self.partition(slot));
+        self.handoffs.step(&mut self.core, &mut self.agenda, &mut self.scrubber, is_in_use);
+    }
+
+    fn with_recovery(&mut self, act: impl FnOnce(&mut StorageRecovery, &mut Applier<'_>)) {
+        let Self { core, agenda, backlog, removals, damages, recovery, .. } = self;
+        let recovery = recovery.as_mut().expect("the journal is not replayed yet");
+        act(recovery, &mut Applier { core, agenda, backlog, removals, damages });
+    }
+
+    /// Ends recovery, and writes the notes that it could not write during the replay.
+    fn end_recovery(&mut self, report: RecoveryReport) {
+        let Self { core, agenda, backlog, removals, damages, recovery, scrubber, handoffs, .. } = self;
+        let recovery = recovery.take().expect("the journal is recovered once");
+        let applier = &mut Applier { core, agenda, backlog, removals, damages };
+        let Some(RecoveryOutcome { mut report, cuts, placements }) =
+            recovery.finish(applier, scrubber, handoffs, report)
+        else {
+            return;
+        };
+        // If the journal refuses some of these notes now, they are written as soon as it has room.
+        let _ = self.write_drops();
+        for (slot, end) in cuts {
+            let note = Note::Truncated { end };
+            if self.note(self.core.now, slot, note).is_ok() {
+                let rewound = StorageEvent::Repair(slot, RepairEvent::Rewound(end));
+                self.core.events.extend(self.core.is_repair_enabled.then_some(rewound));
+                self.core.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted: false });
+            }
+        }
+        self.end_disputes(&placements);
+        (report.logs, report.segments) = (self.core.logs.live_count() as u64, self.core.counts.segments);
+        if self.core.salvages()
+            && report.journal.files == 0
+            && matches!(report.start, RecoverySource::New | RecoverySource::Rebuilt)
+        {
+            self.unreported = Some(Box::new(report));
+        } else {
+            self.core.events.push_back(StorageEvent::Recovered(Box::new(report)));
+        }
+    }
+
+    /// Gives the disputed logs their start, makes them suspect, and has the outcome stored.
+    fn end_disputes(&mut self, homes: &ShardPlacements) {
+        for (&partition, &DisputedLog { start, end, is_replicated }) in &homes.disputed {
+            self.agenda.checkpoint.want();
+            if homes.of(partition) != Some(self.core.config.journal.shard) {
+                continue;
+            }
+            self.agenda.checkpoint.need();
+            let (slot, note) = (self.open(partition), Note::Started { start });
+            if self.start(slot) < Some(start) && self.note(self.core.now, slot, note).is_ok() {
+                self.core.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted: false });
+            }
+            // A single replica that is suspect waits for an operator, so only a known loss makes it one.
+            if is_replicated || self.end(slot) < Some(end) {
+                self.damages.mark_tail_suspect(&mut self.core, &mut self.agenda, slot, true);
+            }
         }
     }
 
@@ -245,45 +569,35 @@ impl Storage {
     /// date, and writes a clean checkpoint. The next start then has nothing to replay. [`StorageEvent::Stopped`]
     /// follows.
     pub fn stop(&mut self, now: Instant) {
-        self.now = now;
-        match &self.phase {
-            StoragePhase::Recovering(_) => {
-                self.phase = StoragePhase::Stopped;
-                self.ops.clear();
-                self.events.push_back(StorageEvent::Stopped);
-            }
-            StoragePhase::Running if self.stop == StorageShutdown::No => {
-                self.stop = StorageShutdown::Dropping;
-                self.cancel_leaving();
-                self.cancel_compaction();
-                self.cancel_rewrite();
-                self.process_events();
-            }
-            StoragePhase::Running | StoragePhase::Stopped | StoragePhase::Failed => {}
+        self.core.now = now;
+        if self.core.is_recovering() {
+            self.core.io.clear();
+            self.core.finish();
+        } else if self.core.is_serving() {
+            self.core.advance_shutdown(StorageShutdown::Dropping);
+            self.handoffs.cancel_leaving(&mut self.core, &mut self.agenda);
+            self.compactor.cancel(&mut self.core, &mut self.agenda, &mut self.scrubber);
+            self.rewriter.cancel(&self.core);
+            self.process_events();
         }
     }
 
     fn on_journal_stopped(&mut self) {
-        if self.stop == StorageShutdown::Flushing {
-            self.stop = StorageShutdown::Settling;
+        if self.core.shutdown() == StorageShutdown::Flushing {
+            self.core.advance_shutdown(StorageShutdown::Settling);
         }
     }
 
     /// Completes shutdown once the final checkpoint is written, or if it cannot be written.
     fn finish_shutdown(&mut self) {
-        if self.stop != StorageShutdown::Settling
-            || !self.is_running()
-            || self.compactions.is_busy()
-            || self.rewriting.is_some()
-        {
+        if !self.core.is_settling() || !self.core.is_running() || self.is_writing_segments() {
             return;
         }
         // On a full disk no clean checkpoint can be made. But the
         // journal holds everything, and the next start replays it.
-        let gives_up = self.no_space_until.is_some();
-        if gives_up || self.checkpoints.is_clean() {
-            self.phase = StoragePhase::Stopped;
-            self.events.push_back(StorageEvent::Stopped);
+        let gives_up = self.core.is_disk_full();
+        if gives_up || self.checkpointer.is_clean() {
+            self.core.finish();
         }
     }
 }

@@ -17,6 +17,9 @@ use crate::log::segment::index::Index;
 /// Limit on concurrent removals and truncations for one log.
 const FILE_CHANGES_MAX: usize = 16;
 
+/// Number of bytes per disk read when scanning a segment to find where to truncate it.
+pub(super) const SEEK_BYTES: usize = 256 * 1024;
+
 /// A piece of work on the files of one log, and its progress.
 #[derive(Debug)]
 pub(super) enum LogTask {

@@ -143,7 +143,7 @@ fn retention_returns_files_and_does_not_interrupt_adoption() {
         bulk(&mut rig, 1);
     }
     assert!(rig.disk.returned >= 10, "{}", rig.disk.returned);
-    let log = rig.storage.log(rig.storage.slot(partition(0)).unwrap()).unwrap();
+    let log = rig.storage.core.logs.get(rig.storage.slot(partition(0)).unwrap()).unwrap();
     assert!(log.segments.iter().all(|segment| segment.is_adopted()));
     rig.crash(true);
     rig.recover();
@@ -213,7 +213,7 @@ fn a_disk_that_was_full_during_a_burst_is_used_again() {
     let mut rig = rig(|_| {});
     bulk(&mut rig, 1);
     rig.disk.is_full = true;
-    while !rig.storage.journal_comes_first() {
+    while !rig.storage.core.journal_comes_first() {
         rig.append(0, 3900, Urgency::Sync).unwrap();
         rig.settle();
     }
@@ -222,5 +222,5 @@ fn a_disk_that_was_full_during_a_burst_is_used_again() {
     rig.disk.is_full = false;
     rig.wait(2000);
     rig.rest();
-    assert!(!rig.storage.journal_comes_first());
+    assert!(!rig.storage.core.journal_comes_first());
 }

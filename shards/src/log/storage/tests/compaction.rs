@@ -221,7 +221,7 @@ fn remove_too_early(rig: &mut Rig) {
         .collect();
     for name in files {
         let Some(slot) = rig.storage.slot(name.partition) else { continue };
-        let segments = &rig.storage.log(slot).unwrap().segments;
+        let segments = &rig.storage.core.logs.get(slot).unwrap().segments;
         let is_replaced = segments.iter().any(|segment| {
             segment.base <= name.base && name.base < segment.end && segment.generation > name.generation
         });
@@ -239,7 +239,7 @@ fn planted_removal_before_the_checkpoint_is_caught() {
 }
 
 fn job_is_running(rig: &Rig) -> bool {
-    rig.storage.compactions.is_busy()
+    rig.storage.compactor.is_busy()
 }
 
 /// Returns a rig and the slot of a log that is being compacted. The compaction job has begun to write its output.
@@ -280,7 +280,7 @@ fn segments_on_disk(rig: &Rig, index: u32) -> Vec<SegmentName> {
 }
 
 fn segments_in_memory(rig: &Rig, slot: Slot) -> Vec<SegmentName> {
-    let log = rig.storage.log(slot).unwrap();
+    let log = rig.storage.core.logs.get(slot).unwrap();
     log.segments.iter().map(|segment| log.name(segment)).collect()
 }
 
@@ -360,7 +360,7 @@ fn start_within_a_segment_leaves_a_job_and_the_replaced_files_alone() {
                 rig.complete_one();
             }
         }
-        let first = rig.storage.log(slot).unwrap().segments[0];
+        let first = rig.storage.core.logs.get(slot).unwrap().segments[0];
         rig.advance_start(0, Offset(first.end.0 - 1));
         rig.settle();
         check_log(&mut rig, 0, false);
@@ -525,7 +525,7 @@ fn what_compaction_took_at_the_end_of_a_rebuilt_log_is_no_hole() {
                 "seed {seed}"
             );
             let slot = rig.storage.slot(partition(0)).unwrap();
-            let log = rig.storage.log(slot).unwrap();
+            let log = rig.storage.core.logs.get(slot).unwrap();
             let last = log.segments.last().filter(|last| incarnation == 1 && last.generation > 0);
             gaps += u64::from(last.is_some_and(|last| last.end < log.tail_base()));
             if incarnation == 0 {
@@ -566,7 +566,7 @@ fn damaged_segment_is_left_alone_until_the_settings_change() {
     rig.settle();
     assert_eq!(rig.disk.segment_reads, reads);
     assert_eq!(rig.storage.stats().compactions, 0);
-    assert!(rig.storage.log(slot).unwrap().segments[0].generation == 0);
+    assert!(rig.storage.core.logs.get(slot).unwrap().segments[0].generation == 0);
     // The segment is repaired, and the configuration changes.
     rig.disk.files.get_mut(&FileName::Segment(name)).unwrap().content[200] ^= 1;
     rig.log_config.tombstone_ms += 1;

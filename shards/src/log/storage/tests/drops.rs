@@ -35,7 +35,7 @@ fn with_an_untold_drop(mut rig: Rig) -> Rig {
     });
     assert_eq!(refused, Some(AppendRefused::Full));
     rig.drop_log(0);
-    assert_eq!((rig.storage.slot(partition(0)), rig.storage.removals.unjournaled_drops.len()), (None, 1));
+    assert_eq!((rig.storage.slot(partition(0)), rig.storage.removals.unjournaled_drops().len()), (None, 1));
     // The disk has room again, but the journal tries again only after a while.
     rig.disk.is_full = false;
     rig
@@ -88,7 +88,7 @@ fn drop_that_only_the_checkpoint_tells_is_not_taken_for_an_earlier_one() {
     rig.rest();
     let mut rig = with_an_untold_drop(rig);
     let checkpoints = rig.storage.stats().checkpoints;
-    rig.storage.checkpoints.need();
+    rig.storage.agenda.checkpoint.need();
     while rig.storage.stats().checkpoints == checkpoints {
         rig.drain();
         // The journal gets no new file, so it cannot write the note.
@@ -101,7 +101,7 @@ fn drop_that_only_the_checkpoint_tells_is_not_taken_for_an_earlier_one() {
             None => rig.wait(1_000),
         }
     }
-    assert_eq!(rig.storage.removals.unjournaled_drops.len(), 1);
+    assert_eq!(rig.storage.removals.unjournaled_drops().len(), 1);
     rig.flushed = 0;
     rig.crash(true);
     rig.recover();
@@ -121,9 +121,9 @@ fn folder_of_an_untold_drop_stays_until_the_journal_has_the_note() {
             rig.complete_one();
         }
         if rig.files_of(0) < before {
-            let slot = rig.storage.logs.iter().flatten().find(|log| log.partition == partition(0));
+            let slot = rig.storage.core.logs.iter_mut().find(|log| log.partition == partition(0));
             let told = slot.map(|log| log.dropped.expect("the journal was told").chunk);
-            assert!(told.is_none_or(|chunk| chunk <= rig.storage.flushed));
+            assert!(told.is_none_or(|chunk| chunk <= rig.storage.core.flushed));
         }
         // The power and the checkpoint may be lost at any time. The log is then either complete or gone.
         rig.crash(true);
@@ -150,7 +150,7 @@ fn drop_that_the_journal_knows_is_not_told_again_after_a_clean_stop() {
     rig.recover();
     rig.rest();
     assert_eq!(rig.report.unwrap().start, RecoverySource::Clean);
-    assert!(rig.storage.removals.tombstones.is_empty());
+    assert!(rig.storage.removals.tombstones().next().is_none());
 }
 
 #[test]

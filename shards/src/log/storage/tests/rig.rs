@@ -173,7 +173,7 @@ impl Rig {
                 self.known.0.insert(slot, end);
             }
             if self.trusts_unflushed {
-                self.storage.flushed = self.storage.flushed.max(self.last_chunk());
+                self.storage.core.flushed = self.storage.core.flushed.max(self.last_chunk());
             }
             while let Some(op) = self.storage.poll_op(self.now, &self.known) {
                 is_done = false;
@@ -200,7 +200,7 @@ impl Rig {
             StorageEvent::Repair(..) => {}
             StorageEvent::Recovered(report) => {
                 self.report = Some(*report);
-                let upto = self.storage.flushed;
+                let upto = self.storage.core.flushed;
                 assert!(upto >= self.flushed, "what was flushed is there: {upto} of {}", self.flushed);
                 // The journal will use the numbers of later chunks again.
                 self.history.retain(|(chunk, ..)| *chunk <= upto);
@@ -208,7 +208,7 @@ impl Rig {
             }
             StorageEvent::Flushed { upto } => self.flushed = upto.0,
             StorageEvent::Started { slot, start } => {
-                let log = self.storage.log(slot).unwrap();
+                let log = self.storage.core.logs.get(slot).unwrap();
                 let effect = Effect::Note(Note::Started { start });
                 self.history.push((log.last.chunk, log.partition, effect));
                 self.started.push((slot, start));
@@ -320,7 +320,7 @@ impl Rig {
     pub fn drop_log(&mut self, index: u32) {
         let Some(slot) = self.storage.slot(partition(index)) else { return };
         if self.storage.drop_log(self.now, slot).is_ok() {
-            let chunk = self.storage.log(slot).unwrap().last.chunk;
+            let chunk = self.storage.core.logs.get(slot).unwrap().last.chunk;
             self.history.push((chunk, partition(index), Effect::Note(Note::Dropped)));
         }
     }

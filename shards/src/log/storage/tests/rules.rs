@@ -187,7 +187,9 @@ fn what_a_deleted_log_frees_goes_to_the_journal_before_segments() {
         // Enough for one journal file, and little more.
         while rig
             .storage
-            .log(Slot(0))
+            .core
+            .logs
+            .get(Slot(0))
             .is_none_or(|log| log.segments.iter().map(|s| s.bytes).sum::<u64>() < 140 << 10)
         {
             rig.append(0, 5000, Urgency::Sync).unwrap();
@@ -214,7 +216,7 @@ fn a_full_journal_has_room_to_delete_a_log() {
     rig.rest();
     fill_disk(&mut rig, 10);
     rig.drop_log(0);
-    assert!(rig.storage.removals.unjournaled_drops.is_empty(), "the journal has the note");
+    assert!(rig.storage.removals.unjournaled_drops().is_empty(), "the journal has the note");
 }
 
 #[test]
@@ -404,7 +406,7 @@ fn log_that_was_emptied_stays_so_without_a_checkpoint() {
         let slot = rig.storage.slot(partition(0)).unwrap();
         rig.truncate(0, Offset::ZERO);
         rig.rest();
-        assert!(rig.storage.log(slot).unwrap().segments.is_empty());
+        assert!(rig.storage.core.logs.get(slot).unwrap().segments.is_empty());
         // After these appends the journal has released the note.
         for _ in 0..200 {
             rig.append(1, 3_000, Urgency::Sync).unwrap();
@@ -715,7 +717,7 @@ fn few_moves_are_in_flight_at_a_time_until_they_are_behind() {
         }
         let mut most = 0;
         while rig.complete_one() {
-            most = most.max(rig.storage.moves.tasks_in_flight);
+            most = most.max(rig.storage.agenda.moves.tasks_in_flight());
         }
         rig.check_contents();
         most

@@ -14,9 +14,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::moves::SEEK_BYTES;
-use super::task::end_mark;
-use super::{Storage, StorageOp};
 use crate::batch::{BatchHeader, max_timestamp_ms};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerId};
 use crate::log::checkpoint::{LogState, ProducedBatch, ProducerState};
@@ -26,6 +23,9 @@ use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
 use crate::log::segment::index::NO_TIMESTAMP;
 use crate::log::segment::scan::{FrameCheckLevel, FrameOrderChecker, ScanResult, Scanner};
+use crate::log::storage::core::StorageCore;
+use crate::log::storage::disk_queue::StorageOp;
+use crate::log::storage::task::{SEEK_BYTES, end_mark};
 use crate::log::{FatalReason, Lsn};
 use crate::transaction::ledger::Entry;
 
@@ -52,10 +52,11 @@ pub(super) struct StorageRebuild {
     start: Option<JournalStart>,
 }
 
-impl StorageRebuild {
-    pub fn of(folders: VecDeque<PartitionId>, start: JournalStart) -> Self {
-        Self { is_listed: true, folders, start: Some(start), ..Self::default() }
-    }
+pub(super) enum RebuildOutput {
+    /// A log is rebuilt, and has these gaps.
+    Log(Box<LogState>, Vec<LogHole>),
+    /// No folder is left, and the replay of the journal begins here.
+    Done(JournalStart),
 }
 
 /// A log that is being rebuilt from the files in its folder.
@@ -276,97 +277,82 @@ impl LogRebuild {
     }
 }
 
-impl Storage {
-    /// Issues the next disk operation of the rebuild.
-    ///
-    /// Does nothing while an operation is in flight. Also does nothing until the caller has taken all queued
-    /// `StorageEvent`s, such as the event that reports a restored log.
-    pub(super) fn step_rebuild(&mut self) {
-        while self.events.is_empty() && self.rebuild().is_some_and(|r| r.is_listed && !r.is_waiting) {
-            self.step_one();
-        }
+impl StorageRebuild {
+    pub fn of(folders: VecDeque<PartitionId>, start: JournalStart) -> Self {
+        Self { is_listed: true, folders, start: Some(start), ..Self::default() }
     }
 
-    fn step_one(&mut self) {
-        let rebuild = self.rebuild().expect("the caller rebuilds");
-        rebuild.is_waiting = true;
-        if let Some(log) = &mut rebuild.log {
-            match log.next_segment() {
-                Some((file, position)) => self.read_segment(file, position),
-                None => {
-                    let log = rebuild.log.take().expect("it was just seen");
-                    rebuild.is_waiting = false;
-                    if let Some((state, holes)) = log.finish() {
-                        self.mark_rebuilt();
-                        self.restore(state, holes);
-                    }
-                }
-            }
-            return;
-        }
-        match rebuild.folders.pop_front() {
-            Some(partition) => {
-                rebuild.log = Some(LogRebuild::new(partition, Vec::new(), SuspectGaps::default()));
-                self.issue(StorageOp::Recovery, |op| DiskOp::ListFolder { op, partition });
-            }
-            None => {
-                let start = rebuild.start.unwrap_or(JournalStart::Begin);
-                self.begin_journal(start);
-            }
-        }
+    /// Whether the folders are known, and no disk operation is in flight.
+    pub fn can_step(&self) -> bool {
+        self.is_listed && !self.is_waiting
     }
 
-    fn read_segment(&mut self, file: FileName, position: u64) {
-        let rebuild = self.rebuild().expect("the caller rebuilds");
-        let segment = rebuild.log.as_ref().and_then(|log| log.segment.as_ref());
+    /// Issues the next disk operation, or returns what is complete.
+    pub fn step(&mut self, core: &mut StorageCore) -> Option<RebuildOutput> {
+        assert!(self.can_step(), "a rebuild has one operation under way");
+        if let Some(log) = &mut self.log {
+            let Some((file, position)) = log.next_segment() else {
+                let (state, holes) = self.log.take().expect("it was just seen").finish()?;
+                return Some(RebuildOutput::Log(Box::new(state), holes));
+            };
+            self.read_segment(core, file, position);
+            return None;
+        }
+        let Some(partition) = self.folders.pop_front() else {
+            return Some(RebuildOutput::Done(self.start.unwrap_or(JournalStart::Begin)));
+        };
+        self.log = Some(LogRebuild::new(partition, Vec::new(), SuspectGaps::default()));
+        self.is_waiting = true;
+        core.issue(StorageOp::Recovery, |op| DiskOp::ListFolder { op, partition });
+        None
+    }
+
+    fn read_segment(&mut self, core: &mut StorageCore, file: FileName, position: u64) {
+        self.is_waiting = true;
+        let segment = self.log.as_ref().and_then(|log| log.segment.as_ref());
         let segment = segment.expect("a segment is being read");
         let left = usize::try_from(segment.file_bytes.saturating_sub(position)).unwrap_or(usize::MAX);
         let len = u32::try_from((4 * SEEK_BYTES).max(segment.need).min(left)).unwrap_or(u32::MAX);
-        self.issue(StorageOp::Recovery, |op| DiskOp::Read { op, file, position, len });
+        core.issue(StorageOp::Recovery, |op| DiskOp::Read { op, file, position, len });
     }
 
-    pub(super) fn on_rebuild_event(&mut self, event: DiskEvent) {
-        let owned = self.config.owned.clone();
-        let suspect_gaps = SuspectGaps { start: self.is_repair_enabled, gaps: self.salvages() };
+    pub fn handle(&mut self, core: &mut StorageCore, event: DiskEvent) {
+        let suspect_gaps = SuspectGaps { start: core.is_repair_enabled, gaps: core.salvages() };
         let event = match event {
             DiskEvent::Read { op, result: Err(error) } if suspect_gaps.gaps && error.is_corruption() => {
                 DiskEvent::Read { op, result: Ok(Bytes::new()) }
             }
             // The logs that arrived with their state are restored already.
             DiskEvent::FoldersListed { op, result: Ok(mut folders) } => {
-                folders.retain(|&folder| self.slot(folder).is_none());
+                folders.retain(|&folder| core.logs.slot(folder).is_none());
                 DiskEvent::FoldersListed { op, result: Ok(folders) }
             }
             event => event,
         };
-        let Some(rebuild) = self.rebuild() else { return };
-        rebuild.is_waiting = false;
+        self.is_waiting = false;
         match event {
             DiskEvent::FoldersListed { result: Ok(folders), .. } => {
-                rebuild.is_listed = true;
-                rebuild.folders = folders
+                self.is_listed = true;
+                self.folders = folders
                     .into_iter()
-                    .filter(|&folder| owned.owns(folder) && folder.index.0 & ASIDE == 0)
+                    .filter(|&folder| core.config.owned.owns(folder) && folder.index.0 & ASIDE == 0)
                     .collect();
             }
             DiskEvent::FolderListed { result: Ok(files), .. } => {
-                let log = rebuild.log.as_mut().expect("its folder was listed");
+                let log = self.log.as_mut().expect("its folder was listed");
                 *log = LogRebuild::new(log.state.partition, files, suspect_gaps);
             }
             DiskEvent::Read { result: Ok(window), .. } => {
-                let log = rebuild.log.as_mut().expect("its segment was read");
+                let log = self.log.as_mut().expect("its segment was read");
                 match log.window(&window) {
                     Ok(None) => {}
-                    Ok(Some((file, position))) => {
-                        rebuild.is_waiting = true;
-                        self.read_segment(file, position);
-                    }
-                    Err((file, version)) => self.fail(FatalReason::SegmentFormat { file, version }),
+                    Ok(Some((file, position))) => self.read_segment(core, file, position),
+                    Err((file, version)) => core.fail(FatalReason::SegmentFormat { file, version }),
                 }
             }
             DiskEvent::FoldersListed { result: Err(error), .. }
             | DiskEvent::FolderListed { result: Err(error), .. }
-            | DiskEvent::Read { result: Err(error), .. } => self.fail(FatalReason::RecoveryFailed { error }),
+            | DiskEvent::Read { result: Err(error), .. } => core.fail(FatalReason::RecoveryFailed { error }),
             other => unreachable!("{other:?} answers nothing of a rebuilding"),
         }
     }

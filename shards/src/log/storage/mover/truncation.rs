@@ -1,0 +1,253 @@
+//! Finds the file position at which a truncation cuts a segment, and cuts there.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::{Mover, task_mut};
+use crate::ids::Offset;
+use crate::log::disk::{DiskError, DiskOp, FileName, SegmentName};
+use crate::log::segment::SegmentMeta;
+use crate::log::segment::format::{SEGMENT_HEADER_BYTES, Seed};
+use crate::log::segment::index::Index;
+use crate::log::segment::scan::{FrameCheckLevel, ScanResult, Scanner};
+use crate::log::storage::agenda::Agenda;
+use crate::log::storage::core::StorageCore;
+use crate::log::storage::damage::Damages;
+use crate::log::storage::disk_queue::StorageOp;
+use crate::log::storage::index::GrowingIndex;
+use crate::log::storage::task::{
+    ActiveSegmentEffect, FileChange, FileChangeEffect, LogTask, SEEK_BYTES, TruncationScan,
+};
+use crate::log::{FatalReason, Note, Slot};
+use crate::marks::{self, RareBranch};
+
+impl Mover {
+    pub(super) fn on_seek_window(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        damages: &mut Damages,
+        slot: Slot,
+        result: Result<Bytes, DiskError>,
+    ) {
+        let log = core.logs.get(slot).expect("a log with work is kept");
+        let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
+        let segment = log.segments[seek.at];
+        let name = log.name(&segment);
+        let file = FileName::Segment(name);
+        let is_there = result.is_ok();
+        let window = match result {
+            Ok(window) => window,
+            Err(DiskError::Missing) => Bytes::new(),
+            Err(error) if core.is_repair_enabled && error.is_corruption() => Bytes::new(),
+            Err(error) => return core.fail(FatalReason::SegmentFailed { file, error }),
+        };
+        let asked = SEEK_BYTES.max(seek.need) as u64;
+        let is_cut_short = (window.len() as u64) < asked.min(segment.bytes - seek.position);
+        let mut scanner = Scanner::new(
+            Seed::of_segment(&name),
+            FrameCheckLevel::Headers,
+            &window,
+            seek.position,
+            segment.bytes,
+        );
+        let (end, hint, seek_from) = (seek.end, seek.hint, seek.position);
+        let (mut reached, mut is_misled) = (seek.reached, false);
+        let found = loop {
+            match scanner.scan() {
+                ScanResult::Frame(frame)
+                    if reached.is_none() && hint.is_some_and(|hint| hint != frame.base) =>
+                {
+                    is_misled = true;
+                    break ScanResult::Frame(frame);
+                }
+                ScanResult::Frame(frame) if frame.end() <= end => reached = Some(frame.end()),
+                other => break other,
+            }
+        };
+        let position = scanner.position();
+        let ends_between = is_there && seek_from + window.len() as u64 == position;
+        match found {
+            _ if is_misled => seek_without_hint(core, slot),
+            ScanResult::Frame(frame) => {
+                self.truncate_segment(core, agenda, slot, frame.position, segment, frame.base.min(end))
+            }
+            ScanResult::Incomplete { need } if !is_cut_short => {
+                let LogTask::Seek(seek) = task_mut(core, slot) else { unreachable!("it was just seen") };
+                seek.reached = reached;
+                seek.position = position;
+                seek.need = need;
+                continue_seek(core, slot);
+            }
+            // An earlier incarnation has already truncated the file at
+            // this position. What it wrote afterwards is incomplete.
+            _ if reached == Some(end) => self.truncate_segment(core, agenda, slot, position, segment, end),
+            _ if hint.is_some() => seek_without_hint(core, slot),
+            // Compaction has removed the batch that ended at this offset. A compacted segment
+            // is durable as a whole before it is used, and only truncations shorten it. So a
+            // file that ends between two batches was truncated, perhaps by this very note.
+            ScanResult::End | ScanResult::Incomplete { .. } if segment.compactions() > 0 && ends_between => {
+                self.truncate_segment(core, agenda, slot, position, segment, end);
+            }
+            // An earlier incarnation has truncated the file further, because of a later
+            // note. This note is still to be applied, and will find its own position.
+            _ if core.logs.has_pending_truncation(slot, end) => {
+                self.truncate_past_file_end(core, agenda, slot, position)
+            }
+            _ if core.is_recovering() => {
+                let _ = agenda.moves.take_task(core, slot);
+                agenda.moves.park(core, slot);
+            }
+            _ if core.is_repair_enabled => self.truncate_damaged(core, agenda, damages, slot),
+            _ => core.fail(FatalReason::SegmentDamaged { file, position, what: "there is no valid batch" }),
+        }
+    }
+
+    /// Applies a truncation to a segment in which damage hides the place to cut at. The file keeps its length, and is
+    /// written anew without the batches behind the new end. Until then, a hole keeps reads from running on into them.
+    fn truncate_damaged(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        damages: &mut Damages,
+        slot: Slot,
+    ) {
+        let LogTask::Seek(seek) = agenda.moves.take_task(core, slot) else {
+            unreachable!("the caller saw it")
+        };
+        let TruncationScan { lsn, end, at, .. } = *seek;
+        let log = core.logs.get(slot).expect("a log with work is kept");
+        let (mut segments, start) = (log.segments.clone(), log.moved.start.min(end));
+        let removed: Vec<SegmentMeta> = segments.drain(at + 1..).collect();
+        segments[at].end = end;
+        core.reader.forget(log.name(&segments[at]));
+        marks::reach(RareBranch::TruncationInDamage);
+        damages.on_damaged(core, agenda, slot, &segments[at], Offset(end.0 - 1)..end);
+        let then =
+            FileChangeEffect::NoteApplied { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
+        if self.change_files(core, agenda, slot, &removed, VecDeque::new(), then) {
+            agenda.requeue_if_pending(core, slot);
+        }
+    }
+
+    /// Truncates `segment` to `position` bytes and removes all later segments. The segment's end offset becomes
+    /// `segment_end`.
+    ///
+    /// Call this once the scan of the segment has found the truncation point.
+    fn truncate_segment(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        slot: Slot,
+        position: u64,
+        segment: SegmentMeta,
+        segment_end: Offset,
+    ) {
+        let LogTask::Seek(seek) = agenda.moves.take_task(core, slot) else {
+            unreachable!("the caller saw it")
+        };
+        let TruncationScan { lsn, end, at, mut index, .. } = *seek;
+        let log = core.logs.get(slot).expect("a log with work is kept");
+        let name = log.name(&segment);
+        let mut segments = log.segments.clone();
+        let removed: Vec<SegmentMeta> = segments.drain(at + 1..).collect();
+        let cut = segments.last_mut().expect("the segment that is cut stays");
+        cut.bytes = position;
+        cut.end = segment_end;
+        index.truncate(position);
+        let growing = GrowingIndex::resume(&index, cut);
+        let index_bytes = growing.bytes;
+        let start = log.moved.start.min(end);
+        let todo = if name.is_adopted() {
+            VecDeque::from([FileChange::MarkEnd(SegmentName { base: segment_end, ..name })])
+        } else {
+            VecDeque::from([
+                FileChange::Cut(FileName::Segment(name), position),
+                FileChange::Cut(FileName::Index(name), index_bytes),
+            ])
+        };
+        core.reader.cut(name, position);
+        let then = FileChangeEffect::NoteApplied {
+            lsn,
+            segments,
+            start,
+            end,
+            grows: ActiveSegmentEffect::Cut(growing),
+        };
+        self.change_files(core, agenda, slot, &removed, todo, then);
+    }
+
+    /// Replays a truncation to an offset that the segment file no longer reaches.
+    ///
+    /// For example, the log was truncated to 100 and then to 50 before a restart. Replaying the truncation to 100 only
+    /// updates the segment's metadata and closes it to appends. Replaying the truncation to 50 then fixes the file.
+    fn truncate_past_file_end(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        slot: Slot,
+        position: u64,
+    ) {
+        let LogTask::Seek(seek) = agenda.moves.take_task(core, slot) else {
+            unreachable!("the caller saw it")
+        };
+        let TruncationScan { lsn, end, at, .. } = *seek;
+        let log = core.logs.get(slot).expect("a log with work is kept");
+        let mut segments = log.segments.clone();
+        let is_taken_whole = log.notes.iter().any(|noticed| match noticed.note {
+            Note::Started { start } => start >= end,
+            Note::Dropped => true,
+            Note::Truncated { .. } => false,
+        });
+        let removed: Vec<SegmentMeta> = segments.drain(at + usize::from(!is_taken_whole)..).collect();
+        if !is_taken_whole {
+            let name = log.name(&segments[at]);
+            segments[at].bytes = position;
+            segments[at].end = end;
+            core.reader.forget(name);
+        }
+        let start = log.moved.start.min(end);
+        let then =
+            FileChangeEffect::NoteApplied { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
+        if self.change_files(core, agenda, slot, &removed, VecDeque::new(), then) {
+            agenda.requeue_if_pending(core, slot);
+        }
+    }
+}
+
+pub(super) fn on_seek_index(core: &mut StorageCore, slot: Slot, result: Result<Bytes, DiskError>) {
+    let log = core.logs.get(slot).expect("a log with work is kept");
+    let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
+    let segment = log.segments[seek.at];
+    let index = Index::load(&log.name(&segment), &result.unwrap_or_default(), segment.bytes).index;
+    let position = index.position_for(seek.end);
+    let LogTask::Seek(seek) = task_mut(core, slot) else { unreachable!("it was just seen") };
+    seek.is_index_loaded = true;
+    seek.hint = index.entries().iter().find(|entry| entry.position == position).map(|e| e.offset);
+    seek.position = position;
+    seek.index = index;
+    continue_seek(core, slot);
+}
+
+fn continue_seek(core: &mut StorageCore, slot: Slot) {
+    let log = core.logs.get(slot).expect("a log with work is kept");
+    let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
+    let segment = log.segments[seek.at];
+    let file = FileName::Segment(log.name(&segment));
+    let position = seek.position;
+    let left = usize::try_from(segment.bytes.saturating_sub(position)).unwrap_or(usize::MAX);
+    let len = u32::try_from(SEEK_BYTES.max(seek.need).min(left)).unwrap_or(u32::MAX);
+    core.issue(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position, len });
+}
+
+/// Rescans the segment from its start to find the truncation position, because the index entry was wrong.
+fn seek_without_hint(core: &mut StorageCore, slot: Slot) {
+    let LogTask::Seek(seek) = task_mut(core, slot) else { unreachable!("the caller saw it") };
+    seek.hint = None;
+    seek.reached = None;
+    seek.need = 0;
+    seek.position = SEGMENT_HEADER_BYTES as u64;
+    seek.index = Index::default();
+    continue_seek(core, slot);
+}
