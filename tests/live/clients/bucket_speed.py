@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from fleet import Fleet
-from rolling import DIRECT
+from nodes import DIRECT
 from s3 import BUCKET, KEY, S3, SECRET
 
 TIERED = {"remote.storage.enable": "true", "retention.ms": -1}

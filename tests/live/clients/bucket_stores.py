@@ -22,7 +22,7 @@ import urllib.request
 from collections.abc import Callable
 
 from bucket_case import KEPT, Case, main
-from rolling import DIRECT, free_ports, wait_for
+from nodes import DIRECT, free_ports, wait_for
 from s3 import KEY, SECRET
 
 # Sends a request for a path below the bucket, and returns the answer.

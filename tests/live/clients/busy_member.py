@@ -16,7 +16,8 @@ import time
 from confluent_kafka import Consumer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from rolling import PATIENCE_S, Node, create_topic, wait_for
+from nodes import PATIENCE_S, Node, wait_for
+from rolling import create_topic
 
 TOPIC, GROUP, PARTITIONS, HEARTBEAT_S = "busy", "readers", 4, 3
 

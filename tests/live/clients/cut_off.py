@@ -18,7 +18,8 @@ from confluent_kafka import Consumer, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from network import Network
-from rolling import PATIENCE_S, Node, create_topic, wait_for
+from nodes import PATIENCE_S, Node, wait_for
+from rolling import create_topic
 from takeover import coordinator_of
 
 GROUP = "readers"

@@ -18,7 +18,7 @@ from case_runner import main
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import ConfigResource
 from fleet import SMALL, Unready
-from rolling import DIRECT, Node, free_ports
+from nodes import DIRECT, Node, free_ports
 
 RETENTION, DURABILITY = "cluster.topic_defaults.retention_ms", "cluster.topic_defaults.durability"
 BUCKET, LEVEL_MAX = "storage.remote.url", "cluster.feature_level_max"

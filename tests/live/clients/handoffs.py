@@ -18,7 +18,7 @@ import traceback
 
 from mayhem import Mayhem, found
 from mayhem_faults import hand_off
-from rolling import DIRECT
+from nodes import DIRECT
 
 # Clients meet these without any handoff.
 USUAL = ("ConcurrentTransactions", "UnstableOffsetCommit", "MemberIdRequired", "RebalanceInProgress")

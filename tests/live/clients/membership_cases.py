@@ -11,7 +11,7 @@ import urllib.error
 import urllib.request
 
 from case_runner import main
-from rolling import DIRECT
+from nodes import DIRECT
 
 RECORDS = [(None, f"record {number}".encode()) for number in range(20)]
 

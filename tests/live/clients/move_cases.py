@@ -30,7 +30,7 @@ from case_runner import main, named
 from common import read
 from confluent_kafka import KafkaError, TopicPartition
 from fleet import DEFAULTS, Unready
-from rolling import DIRECT
+from nodes import DIRECT
 
 PLAIN = {"cluster.topic_defaults.min_insync_replicas": 1}
 # Only what a case does changes a leader.

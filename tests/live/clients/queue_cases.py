@@ -23,7 +23,7 @@ from confluent_kafka import (
     TopicPartition,
 )
 from confluent_kafka.admin import AdminClient
-from rolling import Node, free_ports, wait_for
+from nodes import Node, free_ports, wait_for
 
 ACCEPT, RELEASE, REJECT = AcknowledgeType.ACCEPT, AcknowledgeType.RELEASE, AcknowledgeType.REJECT
 TIMED, DAY_S = "highwater.share.deliver.at.enable=true", 86_400

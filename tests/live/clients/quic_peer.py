@@ -18,7 +18,7 @@ from aioquic.quic import events
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import QuicConnection
 
-from rolling import DIRECT, PATIENCE_S, Node, free_ports, wait_for
+from nodes import DIRECT, PATIENCE_S, Node, free_ports, wait_for
 
 SECRET = b"a secret of the live tests"
 CALL_WHO, CALL_JOIN, CALL, ANSWER, REFUSAL = 0x0201, 0x0202, 1, 2, 3

@@ -16,18 +16,15 @@ import contextlib
 import json
 import os
 import pathlib
-import random
-import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-import urllib.request
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, ShareConsumer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
+from nodes import DIRECT, PATIENCE_S, Node, free_ports, wait_for
 
 TOPIC, PARTITIONS = "rolled", 12
 DECLARATIONS_LEVEL = 13
@@ -35,77 +32,6 @@ DECLARATIONS_LEVEL = 13
 FILE_DEFAULTS = ("cluster.topic_defaults.retention_ms=none", "cluster.topic_defaults.durability=replicated")
 # The settings that say what a topic keeps. Releases differ in how they show some others.
 PROMISES = ("cleanup.policy", "highwater.durability", "min.insync.replicas", "retention.bytes", "retention.ms")
-# Far beyond what a slow machine needs.
-PATIENCE_S = 120
-DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-PORTS = iter(random.sample(range(15_000, 31_000), 16_000))
-
-
-def wait_for(what, look):
-    end = time.monotonic() + PATIENCE_S
-    while time.monotonic() < end:
-        if found := look():
-            return found
-        time.sleep(0.01)
-    raise SystemExit(f"FAILED  waited in vain for {what}")
-
-
-def free_ports(count):
-    """Ports that nobody listens on, each given out once. They are below the range from which the kernel takes ports for
-    outgoing connections, so that none of these can take one while its node is away."""
-    ports = []
-    while len(ports) < count:
-        port = next(PORTS)
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        ports.append(port)
-    return ports
-
-
-class Node:
-    """A node that stands alone, or one of those that listen for each other on `peers`."""
-
-    def __init__(self, binary, home, number=1, peers=(), settings=(), host="127.0.0.1", launcher=(), admin_host=None):
-        self.host, self.launcher = host, launcher
-        self.client, self.admin = free_ports(2)
-        self.log = (home / f"node-{number}.log").open("wb")
-        self.command = [binary, "serve", "--profile", "dev", "--data-dir", str(home / f"node-{number}")]
-        self.command += ["--listen", f"{host}:{self.client}", "--admin", f"{admin_host or host}:{self.admin}"]
-        if peers:
-            settings = (
-                "cluster.mode=cluster",
-                f"cluster.node_id={number}",
-                f"cluster.cluster_addr={peers[number - 1]}",
-                f"cluster.seeds=[{','.join(peers)}]",
-                "security.cluster_secret=a secret of the live tests",
-                *settings,
-            )
-        for setting in settings:
-            self.command += ["--set", setting]
-        self.start()
-
-    def start(self):
-        self.process = subprocess.Popen([*self.launcher, *self.command], stdout=self.log, stderr=self.log)
-
-    def is_ready(self):
-        try:
-            return DIRECT.open(f"http://{self.host}:{self.admin}/readyz", timeout=5).status == 200
-        except OSError:
-            return False
-
-    def metric(self, name):
-        """Returns the values of a metric, one for each set of labels."""
-        lines = DIRECT.open(f"http://{self.host}:{self.admin}/metrics", timeout=PATIENCE_S).read().decode().splitlines()
-        return [float(line.split()[-1]) for line in lines if line.startswith(f"highwater_{name}")]
-
-    def stop(self):
-        self.process.send_signal(signal.SIGTERM)
-        if status := self.process.wait(PATIENCE_S):
-            raise SystemExit(f"FAILED  a node that was told to stop ended with status {status}")
 
 
 class Load:

@@ -5,7 +5,7 @@ import os
 import subprocess
 import time
 
-from rolling import DIRECT, free_ports, wait_for
+from nodes import DIRECT, free_ports, wait_for
 
 KEY, SECRET, BUCKET = "highwater", "a-secret-of-the-live-tests", "history"
 

@@ -18,7 +18,8 @@ import time
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from rolling import PATIENCE_S, Node, create_topic, free_ports, wait_for
+from nodes import PATIENCE_S, Node, free_ports, wait_for
+from rolling import create_topic
 
 TOPIC, GROUP, PARTITIONS, MEMBERS = "taken", "readers", 6, 2
 # The members commit each record, so on a slow machine they read less than the producer can write.

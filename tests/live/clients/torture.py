@@ -33,7 +33,8 @@ from confluent_kafka import Consumer, ConsumerGroupState, KafkaError, KafkaExcep
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from network import Network
-from rolling import PATIENCE_S, Node, create_topic, wait_for
+from nodes import PATIENCE_S, Node, wait_for
+from rolling import create_topic
 
 TOPIC, PARTITIONS, MEMBERS_MAX, RECORDS_PER_SECOND = "tortured", 6, 8, 3
 # The session timeout of all members.

@@ -27,7 +27,8 @@ import traceback
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from rolling import PATIENCE_S, Node, create_topic, free_ports, wait_for
+from nodes import PATIENCE_S, Node, free_ports, wait_for
+from rolling import create_topic
 
 EVENTS, TABLE, PARTITIONS, WRITERS = "events", "table", 4, 3
 END = b"end"
