@@ -1,6 +1,7 @@
 //! A disk for tests: it loses unsynced writes when the power fails, and returns errors on request.
 
 #![expect(clippy::disallowed_types, reason = "a test's disk is shared with the store's thread")]
+#![allow(clippy::unwrap_used, reason = "only tests use it")]
 
 use std::io;
 use std::ops::Bound;
