@@ -22,12 +22,13 @@ from pathlib import Path
 
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
 from fleet import ADOPTING, Fleet
-from kafka import TopicPartition as Place
 from kafka.admin import OffsetSpec
 from mayhem_clients import tell
 from mayhem_faults import hand_off
 from nodes import DIRECT, Node
 from s3 import KEY, S3, SECRET
+
+from kafka import TopicPartition as Place
 
 TOPIC, PARTITIONS, VALUE_BYTES, FIRST_MS = "history", 3, 20_000, 1_700_000_000_000
 NOISE = random.Random(1).randbytes(1 << 20)

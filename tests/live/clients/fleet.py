@@ -27,10 +27,11 @@ from confluent_kafka.admin import (
     NewTopic,
     OffsetSpec,
 )
-from kafka import KafkaAdminClient
-from kafka import TopicPartition as Place
 from kafka.errors import KafkaError as AdminError
 from nodes import DIRECT, Node, free_ports
+
+from kafka import KafkaAdminClient
+from kafka import TopicPartition as Place
 
 # Files and memory are so small that a few megabytes reach segments, checkpoints and reads from the disk.
 SMALL = {

@@ -113,7 +113,7 @@ run_client() {
       ;;
     rskafka)
       if (cd "$repository" && HIGHWATER_BOOTSTRAP=$bootstrap timeout --kill-after=10 1200 \
-        cargo test --quiet --test live -- --exact rust_client::rskafka_produces_and_consumes_every_codec >&2); then
+        cargo test --quiet --locked --features glommio,rskafka --test rskafka >&2); then
         echo "ok      rskafka: every codec, headers, tombstones, 1 MiB, offsets, topics" > "$results/$name"
       else
         why="see above"
