@@ -92,6 +92,8 @@ def kafka_python():
     from kafka import ConsumerRebalanceListener, KafkaConsumer, TopicPartition
 
     consumer = KafkaConsumer(**SETTINGS, request_timeout_ms=SESSION_MS + 5000)
+    # If it joins before it knows the topic it joins again, and never takes that assignment if a poll ends meanwhile.
+    consumer.partitions_for_topic(NAME)
     consumer.subscribe([NAME], listener=listener(ConsumerRebalanceListener))
     actions = actions_of(consumer, TopicPartition(NAME, 0)) | {"commit-async": consumer.commit_async, "leave": consumer.close}
     while True:
