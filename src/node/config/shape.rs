@@ -122,8 +122,8 @@ pub trait ValueShape {
 /// variables.
 pub struct BoolShape;
 
-const TRUE: [&str; 4] = ["true", "yes", "on", "1"];
-const FALSE: [&str; 4] = ["false", "no", "off", "0"];
+const TRUE: [&str; 5] = ["true", "yes", "y", "on", "1"];
+pub const FALSE: [&str; 5] = ["false", "no", "n", "off", "0"];
 
 /// Returns whether `text` is one of `words`, regardless of case.
 pub fn is_one_of(text: &str, words: &[&str]) -> bool {
@@ -334,7 +334,12 @@ impl<T: Keywords> ValueShape for OneOf<T> {
     }
 
     fn read(&self, raw: &RawSetting) -> Option<T> {
-        let text = raw.text()?;
+        // YAML 1.1 tools, such as Helm, read `on` and `off` as booleans and write them back as `true` and `false`.
+        let text = match BoolShape.read(raw) {
+            Some(true) => "on",
+            Some(false) => "off",
+            None => raw.text()?,
+        };
         T::ALL.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)).map(|(_, value)| *value)
     }
 
@@ -646,9 +651,9 @@ mod tests {
     #[test]
     fn booleans_are_read_as_tools_and_people_write_them() {
         for (words, want) in [
-            (&["true", "True", "TRUE", "yes", "On", "1"][..], Some(true)),
-            (&["false", "False", "FALSE", "No", "off", "0"], Some(false)),
-            (&["", "2", "y", "maybe", "truee"], None),
+            (&["true", "True", "TRUE", "yes", "Y", "On", "1"][..], Some(true)),
+            (&["false", "False", "FALSE", "No", "n", "off", "0"], Some(false)),
+            (&["", "2", "t", "maybe", "truee"], None),
         ] {
             for word in words {
                 assert_eq!(BoolShape.read(&text(word)), want, "{word:?}");

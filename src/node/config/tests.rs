@@ -58,6 +58,30 @@ fn a_file_sets_every_kind_of_value() {
 }
 
 #[test]
+fn every_key_that_has_one_of_yamls_words_for_a_boolean_takes_the_others() {
+    let mut found = Vec::new();
+    for words in [["off", "false", "No", "n"], ["on", "true", "Yes", "y"]] {
+        // A text takes any word, and keeps it as it is.
+        for key in
+            KEYS.iter().filter(|key| !(key.set)(&mut Config::default(), &shape::RawSetting::of_text("x")))
+        {
+            let read = |word| {
+                let mut config = Config::default();
+                (key.set)(&mut config, &shape::RawSetting::of_text(word)).then(|| (key.show)(&config))
+            };
+            if words.iter().any(|word| read(word).is_some()) {
+                assert!(words.iter().all(|word| read(word) == read(words[0])), "{}", key.path);
+                found.push(key.path);
+            }
+        }
+    }
+    for path in ["cluster.balance", "security.peer_encryption", "log.level", "cores.pin"] {
+        assert!(found.contains(&path), "{path}");
+    }
+    assert_eq!(accepted("cluster: {balance: false}"), accepted("cluster: {balance: off}"));
+}
+
+#[test]
 fn later_layers_win_and_each_value_knows_its_origin() {
     let sources = Sources {
         env: vec![

@@ -323,7 +323,7 @@ impl ValueShape for LogLevel {
             None => level(part),
         };
         // YAML 1.1 tools read `off` as a boolean and write it back as `false`.
-        let text = if text.trim().eq_ignore_ascii_case("false") { "off" } else { text.trim() };
+        let text = if is_one_of(text.trim(), &FALSE) { "off" } else { text.trim() };
         (text.len() <= 1024 && text.split(',').all(|part| valid(part.trim()))).then(|| text.replace(' ', ""))
     }
 
