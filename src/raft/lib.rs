@@ -752,7 +752,9 @@ async fn watch(group: RaftGroup, owner: StateOwner, heard: Rc<Cell<LeaderContact
         if last_reported != Some((term, leader)) {
             last_reported = Some((term, leader));
             match leader {
-                Some(leader) => highwater_base::info!(term, %leader, "the metadata log has a leader"),
+                Some(leader) => {
+                    highwater_base::info!(term, "node {leader} leads the log of topics and settings")
+                }
                 None if needs_others => highwater_base::warn!(
                     term,
                     "this node is the metadata leader, but no majority of the voters answers"

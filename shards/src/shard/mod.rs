@@ -40,7 +40,7 @@ use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId
 use crate::log::Note;
 use crate::log::journal::{JournalTruncation, OnDamage, RecoveryReport};
 use crate::log::storage::budgets::Budgets;
-use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
+use crate::log::storage::{RecoverySource, StorageConfig, StorageEvent, StorageReport};
 use crate::mail::tier::TierCommand;
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
 use crate::observation::Observation;
@@ -767,7 +767,18 @@ fn log_recovery(config: &ShardConfig, report: &StorageReport) {
     let shard = config.shard;
     let StorageReport { start, logs, segments, entries, damaged_logs, journal } = *report;
     let RecoveryReport { files, chunks, bytes, cut, .. } = journal;
-    tracing::info!(%shard, ?start, logs, segments, entries, files, chunks, bytes, "logs recovered");
+    let how = match start {
+        RecoverySource::New => "starts empty".to_owned(),
+        RecoverySource::Clean => format!("opened {logs} partition(s) after a clean stop"),
+        RecoverySource::Checkpoint => {
+            format!("recovered {logs} partition(s) from its write-ahead log after an unclean stop")
+        }
+        RecoverySource::Rebuilt => {
+            format!("recovered {logs} partition(s) by reading all of their files")
+        }
+    };
+    tracing::info!("shard {shard} {how}");
+    tracing::debug!(%shard, ?start, logs, segments, entries, files, chunks, bytes, "logs recovered");
     if damaged_logs > 0 {
         tracing::error!(%shard, damaged_logs, "acknowledged records were lost, as `storage.recovery: truncate` allows");
     }

@@ -222,7 +222,7 @@ impl Engine {
             highwater_base::warn!("{warning}");
         }
         let (plan, claims) = plan_cores(loaded)?;
-        highwater_base::info!(%plan, "starting");
+        crate::runtime::boot::log_start(&loaded.config, &plan);
         let (extensions, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
         let (node, incarnation) =
             boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;

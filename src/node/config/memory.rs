@@ -204,6 +204,17 @@ impl Memory {
             transactional_ids: size(self.share(parts::TRANSACTIONAL_IDS)),
         }
     }
+
+    /// Returns the limits that matter to a first-time reader of the log. `Display` gives all of them.
+    #[doc(hidden)]
+    pub fn summary(&self) -> String {
+        format!(
+            "{} MiB may be used, and are taken only as needed (`memory_bytes` sets the limit); the largest request \
+             of a client may have {} MiB",
+            self.allowed / MIB,
+            self.request / MIB
+        )
+    }
 }
 
 impl fmt::Display for Memory {

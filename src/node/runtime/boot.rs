@@ -45,6 +45,19 @@ use crate::store::Identity;
 /// Maximum number of protocols that an embedding program can add to a node.
 const PROTOCOLS_MAX: usize = 100;
 
+/// Logs the first lines of a start, for a reader who does not know the manual's words yet.
+pub(crate) fn log_start(config: &Config, plan: &CorePlan) {
+    let role = match config.cluster.mode {
+        Mode::Standalone => "a standalone broker",
+        Mode::Cluster => "a member of a cluster",
+    };
+    let (id, data_dir) = (config.cluster.node_id, config.storage.data_dir.display());
+    highwater_base::info!("starting node {id} as {role}, with its data in {data_dir}");
+    highwater_base::info!(
+        "threads: each shard is a thread that serves some of the partitions, and a control thread coordinates them: {plan}"
+    );
+}
+
 /// Chooses the CPU cores for the node's threads, according to the `cores` configuration. The returned `CoreClaims`
 /// tells other nodes on this host that the pinned cores are in use. Dropping it releases the cores.
 #[cfg_attr(not(internals), doc(hidden))]
@@ -167,7 +180,8 @@ pub(crate) fn boot_extended(
     if let Some(why) = ProcessLimits::of_process().too_few_files() {
         return Err(NodeError::Resources(why));
     }
-    highwater_base::info!("memory: {memory}");
+    highwater_base::info!("memory: {}", memory.summary());
+    highwater_base::debug!("memory: {memory}");
     let executors = executors.unwrap_or_else(|| executors_of(&config.cores));
     let io = IoStatus::choose(&config.cores, &executors)?;
     io.log();

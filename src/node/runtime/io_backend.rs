@@ -46,7 +46,8 @@ impl IoStatus {
                     "falling back to epoll: {why}. {EPOLL_COST}. `cores.io: epoll` accepts this"
                 )
             }
-            None => highwater_base::info!("I/O back end: {}", self.name()),
+            None if self.is_epoll => highwater_base::info!("I/O: disk and network use threads and epoll"),
+            None => highwater_base::info!("I/O: disk and network use io_uring"),
         }
     }
 }

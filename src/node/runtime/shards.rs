@@ -49,9 +49,8 @@ pub(super) fn shard_setups(
     let fitted = config.storage.fitted(count, data_dir.disk_bytes());
     let (file, most) = (fitted.journal_file_bytes, fitted.journal_bytes_max_of_shard(count));
     highwater_base::info!(
-        "journals: {} MiB of disk at once, in files of {} MiB, and up to {} MiB under load",
+        "disk: besides the topics' records, the write-ahead log takes {} MiB now, and up to {} MiB under load",
         (2 * file * count as u64) >> 20,
-        file >> 20,
         (most * count as u64) >> 20
     );
     let stored =

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
 use rustix::thread::CpuSet;
-use tracing::info;
+use tracing::debug;
 
 use super::driver::{ShardDriver, ShardDriverParts};
 use super::files::{DescriptorBudget, DeviceHandle, JournalDir, PartitionsDir};
@@ -110,7 +110,7 @@ impl<M: Machine> ShardThreadArgs<M> {
             spinner: Spinner::new(self.spin, self.spare_core),
         };
         let driver = ManuallyDrop::new(ShardDriver::new(parts, (self.make)()));
-        info!(shard = %self.shard, core = self.core, "serving");
+        debug!(shard = %self.shard, core = self.core, "serving");
         RunningShard { driver, exit: self.exit }
     }
 }
