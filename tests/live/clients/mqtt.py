@@ -1,7 +1,11 @@
 #!/usr/bin/env python3
 """Clients of the MQTT broker: tests/live/clients/mqtt.py BROKER [CASE ...]
 
-BROKER is `highwater-mqtt`. The cases need kcat, openssl and Mosquitto's clients. `faults` and `paho` run only by name.
+BROKER is `highwater-mqtt`. The cases need kcat, openssl, Mosquitto with its clients, and the npm packages that
+`run.sh BOOTSTRAP kafkajs` installs. `faults`, `paho` and `upgrade` run only by name.
+
+With the path of `mosquitto` as BROKER, the cases that hold for any broker run against it, which checks the cases themselves.
+Mosquitto 2.0.20 fails one row of `forbidden`: it publishes no will after a second CONNECT. 2.0.11 fails more rows, and `shared`.
 """
 
 import argparse
@@ -14,23 +18,21 @@ import re
 import resource
 import shutil
 import socket
-import subprocess
 import sys
 import tempfile
 import time
 import traceback
 
+import mqtt_house as house
 import mqtt_wire as wire
+from fleet import Fleet
 from mqtt_faults import faults
-from mqtt_wire import Brokers, Wire
+from mqtt_peers import bridge, bridge_same_topics, mqtt_js, paho_client
+from mqtt_standard import accepted, forbidden, versions
+from mqtt_upgrade import upgrade
+from mqtt_wire import Brokers, Mosquitto, Wire, tool
 
 MEMORY_MIB = 160
-
-
-def tool(*words, text=None, check=True):
-    done = subprocess.run(list(map(str, words)), input=text, capture_output=True, text=True, timeout=Brokers.patience_s, check=False)
-    assert not (check and done.returncode), f"{words[0]}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
-    return done.stdout + done.stderr
 
 
 def tools(fleet, _):
@@ -165,8 +167,7 @@ def lost_node(fleet, _):
     watcher.subscribe("will")
     subscriber.subscribe("once", 2)
     publisher.publish("once", b"first", 2)
-    publisher.send(wire.PUBREL, b"id")
-    publisher.expect(wire.PUBCOMP)
+    publisher.release()
     publisher.publish("once", b"second", 2)
     first, second = subscriber.message(), subscriber.message()
     subscriber.send(wire.PUBREC, first.id)
@@ -182,10 +183,23 @@ def lost_node(fleet, _):
     fleet.start(1)
 
 
-ALONE, TOGETHER = [tools, packets, stalled, rights, paho], [crowd, lost_node, faults]
+ACROSS_NODES = [house.takeover, house.repeated_retained, house.backlog, house.shared]
+ANY_BROKER = [*ACROSS_NODES, versions, forbidden, accepted, house.retained_after_suback, house.many_filters, house.large_message]
+ANY_BROKER += [bridge, bridge_same_topics, paho_client, mqtt_js, house.backlog_restart, house.online_after_stop, house.online_after_kill]
+OURS = [house.hasty_return, house.shared_unacknowledged]
+ALONE = [tools, packets, stalled, rights, paho, *ANY_BROKER, *OURS]
+ALONE += [house.shared_rights, house.retained_cost, house.flushes, house.refusals, upgrade]
+TOGETHER = [crowd, *ACROSS_NODES, *OURS, house.online_after_kill, lost_node, faults]
+BY_NAME = {"faults", "paho", "upgrade"}
+
+
+def is_mosquitto(binary):
+    return os.path.basename(binary) == "mosquitto"
 
 
 def start(binary, home, count):
+    if is_mosquitto(binary):
+        return Mosquitto(binary, home / "mosquitto")
     if count > 1:
         return Brokers(binary, home / "cluster", count, {})
     key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", home / "key")
@@ -196,44 +210,57 @@ def start(binary, home, count):
     return Brokers(binary, home / "alone", 1, settings, has_tls=True)
 
 
-def run(fleet, cases, options):
-    """Returns whether all pass."""
-    for case in cases:
-        began = time.monotonic()
-        try:
-            fleet.settle()
-            said = case(fleet, options)
-            fleet.check_alive()
-        except (Exception, KeyboardInterrupt):  # noqa: BLE001 - the nodes must end in any case
-            for n in fleet.nodes:
-                print(f"node {n}", *fleet.last_lines(n, 10), sep="\n  ", file=sys.stderr)
-            traceback.print_exc()
-            print(f"FAILED  mqtt {case.__name__}, seed {options.seed}", flush=True)
-            return False
-        print(f"ok      mqtt {case.__name__} ({time.monotonic() - began:.0f} s) {said or ''}", flush=True)
-    return True
+def run(count, cases, home, options):
+    """Returns whether all pass. They share their nodes until one fails."""
+    fleet, is_ok = None, True
+    try:
+        for case in cases:
+            name, began = case.__name__ + (f" on {count} nodes" if count > 1 else ""), time.monotonic()
+            fleet = fleet or start(options.binary, pathlib.Path(tempfile.mkdtemp(dir=home)), count)
+            try:
+                fleet.settle()
+                said = case(fleet, options)
+                fleet.check_alive()
+                print(f"ok      mqtt {name} ({time.monotonic() - began:.1f} s) {said or ''}", flush=True)
+            except Exception as why:  # noqa: BLE001 - one failed case must not hide the others
+                for n in fleet.nodes:
+                    print(f"node {n}", *fleet.last_lines(n, 10), sep="\n  ", file=sys.stderr)
+                traceback.print_exc()
+                print(f"FAILED  mqtt {name}, seed {options.seed}: {why}", flush=True)
+                fleet.close()
+                fleet, is_ok = None, False
+    except KeyboardInterrupt:
+        traceback.print_exc()
+        is_ok = False
+    finally:
+        if fleet:
+            fleet.close()
+    return is_ok
 
 
 def main():
-    names = [case.__name__ for case in ALONE + TOGETHER]
+    names = list(dict.fromkeys(case.__name__ for case in ALONE + TOGETHER))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=os.path.abspath)
-    parser.add_argument("cases", nargs="*", default=set(names) - {"faults", "paho"}, help=", ".join(names))
+    parser.add_argument("cases", nargs="*", default=set(names) - BY_NAME, help=", ".join(names))
     parser.add_argument("--seconds", type=float, default=0, help="how long new faults begin")
     parser.add_argument("--subscribers", type=int, default=500, help="in `crowd`")
     parser.add_argument("--megabytes", type=int, default=24, help="that `stalled` leaves unread")
     parser.add_argument("--paho", type=pathlib.Path, help="a checkout of github.com/eclipse-paho/paho.mqtt.testing")
+    parser.add_argument("--from", dest="old", type=os.path.abspath, help="the broker whose data `upgrade` opens")
+    parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")
-    options = parser.parse_args()
-    if set(options.cases) - set(names) or ("paho" in options.cases and not options.paho):
-        parser.error(f"the cases are {', '.join(names)}, and `paho` needs --paho")
+    options = parser.parse_intermixed_args()
+    if set(options.cases) - set(names) or ("paho" in options.cases and not options.paho) or ("upgrade" in options.cases and not options.old):
+        parser.error(f"the cases are {', '.join(names)}; `paho` needs --paho, and `upgrade` needs --from")
     resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
-    home, is_ok = pathlib.Path(tempfile.mkdtemp(prefix="mqtt-", dir=os.path.dirname(options.binary))), True
-    for count, cases in ((1, ALONE), (3, TOGETHER)):
-        if chosen := [case for case in cases if case.__name__ in options.cases]:
-            with contextlib.closing(start(options.binary, home, count)) as fleet:
-                is_ok &= run(fleet, chosen, options)
+    Fleet.patience_s, lines, folder = options.patience, {1: ALONE, 3: TOGETHER}, os.path.dirname(options.binary)
+    if is_mosquitto(options.binary):
+        lines, folder = {1: ANY_BROKER}, None
+    home, is_ok = pathlib.Path(tempfile.mkdtemp(prefix="mqtt-", dir=folder)), True
+    for count, cases in lines.items():
+        is_ok &= run(count, [case for case in cases if case.__name__ in options.cases], home, options)
     if is_ok or not options.keep:
         shutil.rmtree(home)
     os._exit(int(not is_ok))
