@@ -2,22 +2,24 @@
 //! configuration, or sets keys.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use highwater_shards::ids::NodeId;
 use serde_json::json;
 
 use super::AdminArgs;
+use super::config_file::{read_kafka_file, with_file};
 use super::moves::{not_a_member, summary};
 use super::output::{CommandResults, pretty, print, printable, refused};
-use super::serve::{Overrides, load_or_refuse, with_file};
+use super::serve::Overrides;
 use super::supervisor_command::SupervisorCommand;
 use super::values::key_and_value;
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_node::config::declared::{Authority, authority_of};
+use highwater_node::config::from_kafka::{add_default_listener, render, translate};
 use highwater_node::config::reload::{ConfigDifference, effective};
-use highwater_node::config::{Memory, memory_limit, render_effective, render_reference};
+use highwater_node::config::{Memory, Origin, memory_limit, render_effective, render_reference};
 use highwater_node::runtime::boot::{check_files, plan_cores};
 use highwater_node::runtime::io_backend::{IoStatus, executors_of};
 use highwater_node::runtime::mismatches::Mismatch;
@@ -32,6 +34,13 @@ pub enum ConfigCommand {
     Check(CheckArgs),
     /// Print a commented configuration with every key at its default
     ShowDefault,
+    /// Translate a Kafka broker's server.properties into a configuration, and print it
+    ///
+    /// Comments name each setting that has no counterpart, and what a node needs besides.
+    FromKafka {
+        /// The broker's properties file
+        file: PathBuf,
+    },
     /// Show what a reload or a restart would change on each running node, and in which keys the nodes differ
     Diff(NodesArgs),
     /// Make running nodes reload their configuration, as SIGHUP does for a single node
@@ -84,6 +93,7 @@ impl ConfigCommand {
     pub fn run_to(&self, out: &mut dyn Write) -> Result<(), Failure> {
         match self {
             Self::ShowDefault => print(out, &render_reference()),
+            Self::FromKafka { file } => print(out, &from_kafka(file)?),
             Self::Check(args) => print(out, &check(args)?),
             Self::Diff(nodes) => {
                 let compared = nodes.run(&SupervisorCommand::Diff, "a reload applies it", out);
@@ -150,8 +160,19 @@ impl NodesArgs {
     }
 }
 
+fn from_kafka(file: &Path) -> Result<String, Failure> {
+    let mut properties = read_kafka_file(file)?;
+    add_default_listener(&mut properties);
+    let translation = translate(properties, None).map_err(|why| refused(why.to_string()))?;
+    if translation.keys.iter().all(|key| key.source.origin == Origin::Default) {
+        let why = "has none of a Kafka broker's settings that have a counterpart, such as `log.dirs=` or `listeners=`";
+        return Err(refused(format!("{} {why}", file.display())));
+    }
+    Ok(render(&translation))
+}
+
 fn check(args: &CheckArgs) -> Result<String, Failure> {
-    let mut loaded = load_or_refuse(&with_file(args.overrides.sources(), args.file.as_deref())?)?;
+    let mut loaded = args.overrides.load(&with_file(args.overrides.sources(), args.file.as_deref())?)?.loaded;
     loaded.warnings.extend(loaded.config.security.secret_warnings());
     let mut out = render_effective(&loaded);
     for warning in &loaded.warnings {

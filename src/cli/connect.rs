@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use zeroize::Zeroizing;
 
+use super::config_file::read_file;
 use super::hedging::first_to_answer;
 use super::progress::warn_of_stray_characters;
-use super::serve::read_file;
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_node::client::{BlockingClient, BlockingStream, ClientCredentials, ConnectionSecurity};
 use highwater_node::config::ENV_PASSWORD;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 
-use super::serve::read_file;
+use super::config_file::read_file;
 use highwater_node::config::yaml::{self, YamlNode, YamlValue};
 use highwater_node::config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
 

@@ -8,6 +8,8 @@ use std::process::ExitCode;
 
 use serde_json::json;
 
+use super::image::NodeConfig;
+use super::output::printable;
 use super::{Cli, Command, DevCommand, ServeArgs, Stop, Supervisor};
 use crate::logging;
 use highwater_base::error::{ExitStatus, Failure};
@@ -23,12 +25,12 @@ pub fn run(extend: impl FnOnce(Serving) -> highwater_base::handle::Result<Servin
     let done = match Cli::parse() {
         Command::Serve(args) => {
             let loaded;
-            (format, loaded) = args.load();
-            loaded.and_then(|loaded| {
+            (format, loaded) = args.load_for_start();
+            loaded.and_then(|NodeConfig { loaded, translated }| {
                 let serving = extend(loaded.config.clone().into());
                 let serving =
                     serving.map_err(|error| Failure::new(ExitStatus::Refused, error.to_string()))?;
-                serve(&args, &loaded, &serving.on_cores())
+                serve(&args, &loaded, &translated.unwrap_or_default(), &serving.on_cores())
             })
         }
         Command::Config(command) => command.run_to(&mut std::io::stdout().lock()),
@@ -78,8 +80,16 @@ fn print(text: &str) -> Result<(), Failure> {
 }
 
 /// Runs a node until a signal stops it, or until it ends because of a failure.
-fn serve(args: &ServeArgs, loaded: &LoadedConfig, on_cores: &OnCores) -> Result<(), Failure> {
+fn serve(
+    args: &ServeArgs,
+    loaded: &LoadedConfig,
+    translated: &[String],
+    on_cores: &OnCores,
+) -> Result<(), Failure> {
     let logging = logging::init(&loaded.config.log)?;
+    for key in translated {
+        highwater_base::info!("from Kafka's settings: {}", printable(key));
+    }
     // The kernel zeroes a whole huge page when its first byte is touched, and the shard has to wait for that.
     // While memory grows, as when replicas are moved to this node, such waits took most of a shard's time.
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {

@@ -1,21 +1,15 @@
 //! The arguments of `highwater serve`, and how the configuration is loaded from them.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 
+use super::config_file::{load_or_refuse, with_file};
+use super::image::{self, NodeConfig};
 use super::values::key_and_value;
-use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::config::{
-    ENV_CONFIG, FILE_BYTES_MAX, LoadedConfig, LogFormat, Setting, Sources, decode, load, log_format,
-};
-
-/// Maximum number of bytes read from a configuration file. This is one more than the size limit, so that an oversized
-/// file is detected.
-const READ_BYTES_MAX: u64 = FILE_BYTES_MAX as u64 + 1;
+use highwater_base::error::Failure;
+use highwater_node::config::{LoadedConfig, LogFormat, Setting, Sources, log_format};
 
 /// The arguments of `highwater serve`, and of `highwater` without a subcommand.
 #[derive(Debug, Args, Default)]
@@ -51,6 +45,9 @@ pub struct Overrides {
     /// Set any key, such as kafka.auto_create_topics=false; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     set: Vec<(String, String)>,
+    /// The other flags are those of the image's entry point, and Kafka's variables may outrank them
+    #[arg(long, hide = true)]
+    in_image: bool,
 }
 
 pub(super) const SERVE_HELP: &str = "\
@@ -71,21 +68,58 @@ impl ServeArgs {
         let settings =
             self.overrides.settings().into_iter().map(|it| format!("--set={}={}", it.path, it.value).into());
         let words = ["config", "check"].map(OsString::from);
-        words.into_iter().chain(self.config.clone().map(OsString::from)).chain(settings).collect()
+        // The program in an image is never replaced.
+        let in_image = self.overrides.in_image.then(|| "--in-image".into());
+        words
+            .into_iter()
+            .chain(in_image)
+            .chain(self.config.clone().map(OsString::from))
+            .chain(settings)
+            .collect()
     }
 
     /// Loads the node's configuration from all layers. Also returns the log format, which is needed to print the error
     /// if the configuration is invalid.
     pub fn load(&self) -> (LogFormat, Result<LoadedConfig, Failure>) {
+        let (format, config) = self.load_layers();
+        (format, config.map(|config| config.loaded))
+    }
+
+    /// Like [`Self::load`], for a node that is about to start. Checks and marks its data directory.
+    pub(super) fn load_for_start(&self) -> (LogFormat, Result<NodeConfig, Failure>) {
+        let (format, config) = self.load_layers();
+        let prepare = |mut config: NodeConfig| {
+            if !self.overrides.in_image {
+                config.loaded.warnings.extend(image::unread_variables(&self.overrides.sources().env));
+            }
+            let data_dir = &config.loaded.config.storage.data_dir;
+            image::check_not_kafkas(data_dir)?;
+            if config.translated.is_some() {
+                image::mark(data_dir)?;
+            }
+            Ok(config)
+        };
+        (format, config.and_then(prepare))
+    }
+
+    fn load_layers(&self) -> (LogFormat, Result<NodeConfig, Failure>) {
         let sources = self.overrides.sources();
         match with_file(sources.clone(), self.config.as_deref()) {
-            Ok(sources) => (log_format(&sources), load_or_refuse(&sources)),
+            Ok(sources) => (log_format(&sources), self.overrides.load(&sources)),
             Err(failure) => (log_format(&sources), Err(failure)),
         }
     }
 }
 
 impl Overrides {
+    /// Loads the configuration from `sources`, which are those of [`Self::sources`] and the file.
+    pub(super) fn load(&self, sources: &Sources) -> Result<NodeConfig, Failure> {
+        match self.in_image {
+            true => image::load(sources),
+            false => Ok(NodeConfig { loaded: load_or_refuse(sources)?, translated: None }),
+        }
+    }
+
     pub(super) fn settings(&self) -> Vec<Setting> {
         let named = [
             ("--data-dir", "storage.data_dir", &self.data_dir),
@@ -113,33 +147,4 @@ impl Overrides {
             .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()));
         Sources { file: None, env: env.collect(), flags: self.settings() }
     }
-}
-
-/// Reads the configuration file, if any, and adds it to `sources`. The path is `file`, or else `HIGHWATER_CONFIG`.
-pub(super) fn with_file(sources: Sources, file: Option<&Path>) -> Result<Sources, Failure> {
-    let from_env = std::env::var_os(ENV_CONFIG).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let file = file.map(Path::to_owned).or(from_env);
-    Ok(Sources { file: file.as_deref().map(read_file).transpose()?, ..sources })
-}
-
-pub(super) fn load_or_refuse(sources: &Sources) -> Result<LoadedConfig, Failure> {
-    load(sources).map_err(|problems| Failure::new(ExitStatus::Refused, problems.to_string()))
-}
-
-/// Reads a configuration file. Returns the file's name as it was given, and its text.
-pub(super) fn read_file(path: &Path) -> Result<(String, String), Failure> {
-    let name = path.display().to_string();
-    let refuse = |why: String| Failure::new(ExitStatus::Refused, format!("{name}: {why}"));
-    let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(READ_BYTES_MAX).read_to_end(&mut bytes))
-        .map_err(|e| refuse(format!("the configuration file cannot be read: {e}")))?;
-    if bytes.len() > FILE_BYTES_MAX {
-        return Err(refuse(format!(
-            "a configuration has at most {} KiB, and this file is larger",
-            FILE_BYTES_MAX >> 10
-        )));
-    }
-    let text = decode(&bytes).map_err(refuse)?;
-    Ok((name, text))
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::serve::read_file;
+use super::config_file::read_file;
 use super::values::before;
 use super::*;
 use highwater_node::config::{Sources, load};

@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
 """Runs the image as docs/run.md does: image.py BINARY. It needs root, kcat, socat, iproute2 and libseccomp."""
 
-from containers import PROFILE, Container, Isolated, get, kcat, main
+import json
+
+from containers import PROFILE, SECONDS_MAX, Container, Isolated, get, kcat, main, run, wait_for
 
 # Docker names a container's host after the container's id.
 ID = "4f2a91c07be3"
@@ -53,6 +55,171 @@ class Image(Isolated):
             "HIGHWATER_SECURITY_CLUSTER_SECRET": "only for this one test",
         })
         self.assertIn(f" at {ID}:9092", kcat(node.ip, "-L"))
+
+    def test_a_variable_that_the_entry_point_overrides_is_named(self):
+        node = self.start(env={"HIGHWATER_STORAGE_DATA_DIR": "/elsewhere", "KAFKA_PORT": "tcp://192.0.2.9:9092"})
+        self.assertIn("ignoring `storage.data_dir` (environment HIGHWATER_STORAGE_DATA_DIR)", node.log.read_text())
+        self.assertNotIn("KAFKA_PORT", node.log.read_text())
+
+
+def apache(number=1, host="broker", voters="1@broker:29093", published=9092):
+    """Returns the variables of a Compose file for Apache's image, with a listener for containers and one for the host."""
+    return {
+        "CLUSTER_ID": "c2V2ZW50ZWVuIGxldHRlcg",
+        "KAFKA_NODE_ID": str(number),
+        "KAFKA_PROCESS_ROLES": "broker,controller",
+        "KAFKA_CONTROLLER_LISTENER_NAMES": "CONTROLLER",
+        "KAFKA_CONTROLLER_QUORUM_VOTERS": voters,
+        "KAFKA_LISTENERS": "PLAINTEXT://:19092,PLAINTEXT_HOST://:9092,CONTROLLER://:29093",
+        "KAFKA_ADVERTISED_LISTENERS": f"PLAINTEXT://{host}:19092,PLAINTEXT_HOST://localhost:{published}",
+        "KAFKA_LISTENER_SECURITY_PROTOCOL_MAP": "PLAINTEXT:PLAINTEXT,PLAINTEXT_HOST:PLAINTEXT,CONTROLLER:PLAINTEXT",
+        "KAFKA_INTER_BROKER_LISTENER_NAME": "PLAINTEXT",
+        "KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR": "1",
+        "KAFKA_GROUP_INITIAL_REBALANCE_DELAY_MS": "0",
+        "KAFKA_LOG_DIRS": "/tmp/kraft-combined-logs",
+    }
+
+
+BITNAMI = {
+    "KAFKA_CFG_NODE_ID": "0",
+    "KAFKA_CFG_PROCESS_ROLES": "controller,broker",
+    "KAFKA_CFG_CONTROLLER_LISTENER_NAMES": "CONTROLLER",
+    "KAFKA_CFG_CONTROLLER_QUORUM_VOTERS": "0@kafka:9093",
+    "KAFKA_CFG_LISTENERS": "PLAINTEXT://:9092,CONTROLLER://:9093",
+    "KAFKA_CFG_ADVERTISED_LISTENERS": "PLAINTEXT://:9092",
+    "KAFKA_CFG_LISTENER_SECURITY_PROTOCOL_MAP": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT",
+}
+# The admin page shows the settings of a topic.
+PAGE = {"HIGHWATER_ADMIN_ACCESS": "open"}
+MONTH_MS = str(730 * 3600 * 1000)
+
+
+class InKafkasPlace(Isolated):
+    """Compose files for Kafka's images, in which only `image:` was changed."""
+
+    def service(self, name, env, volumes=(), hostname=None):
+        """Returns a container that others find by `name`. Its volumes are filled from the image, as Docker does it."""
+        mounts = {path: self.work / f"{name}{path.replace('/', '-')}" for path in ("/tmp", *volumes)}
+        for path, volume in mounts.items():
+            run("cp", "--archive", f"{self.image.root}{path}", volume)
+        container = Container(self, hostname or name, env, mounts)
+        with self.dns.open("a") as dns:
+            print(container.ip, name, file=dns)
+        return container
+
+    def assert_reached(self, inside, outside):
+        """Sends a record from another container to the host, and one back."""
+        client = Container(self, "client")
+        flags = ["-b", inside, "--timeout", str(SECONDS_MAX)]
+        kcat(outside, "-P", "-t", "t", "-p", "0", input="from the host\n")
+        client.exec("highwater", "topic", "produce", "t:0", *flags, input="from inside\n")
+        self.assertEqual(kcat(outside, "-C", "-t", "t", "-p", "0", "-c", "2"), "from the host\nfrom inside\n")
+        self.assertIn("from the host", client.exec("highwater", "topic", "consume", "t", *flags))
+
+    def test_apaches_single_node(self):
+        more = {"KAFKA_LOG_RETENTION_HOURS": "730", "KAFKA_NUM_PARTITIONS": "4", "KAFKA_SSL_KEY_PASSWORD": "swordfish"}
+        node = self.service("broker", apache() | more | PAGE).start().wait_until_ok()
+        self.forward("127.0.0.1", 9092, f"{node.ip}:9092")
+        self.assert_reached("broker:19092", "localhost:9092")
+        self.assertIn("with 4 partitions", kcat("localhost:9092", "-L", "-t", "t"))
+        self.assertIn(MONTH_MS, get(f"http://{node.ip}:9094/api/topic?name=t")[1])
+        self.assertTrue((node.mounts["/tmp"] / "kraft-combined-logs/LOCK").exists())
+        log = node.log.read_text()
+        self.assertIn("is on no volume", log)
+        for name in "KAFKA_INTER_BROKER_LISTENER_NAME", "KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "KAFKA_SSL_KEY_PASSWORD":
+            self.assertEqual(log.count(name), 1, name)
+        self.assertNotIn("swordfish", log)
+        self.assertIn("no changes", node.exec("highwater", "config", "reload"))
+
+    def test_apaches_three_nodes_are_one_cluster(self):
+        voters = ",".join(f"{n}@kafka-{n}:29093" for n in (1, 2, 3))
+        more = {"KAFKA_DEFAULT_REPLICATION_FACTOR": "3"}
+        nodes = [self.service(f"kafka-{n}", apache(n, f"kafka-{n}", voters, 20000 + n) | more) for n in (1, 2, 3)]
+        for number, node in enumerate(nodes, 1):
+            self.forward("127.0.0.1", 20000 + number, f"{node.start().ip}:9092")
+        for node in nodes:
+            node.wait_until_ok()
+        wait_for("three brokers", lambda: " 3 brokers" in kcat("localhost:20001", "-L"))
+        self.assert_reached("kafka-2:19092", "localhost:20001")
+        partition = json.loads(kcat("localhost:20003", "-L", "-J", "-t", "t"))["topics"][0]["partitions"][0]
+        self.assertEqual(len(partition["replicas"]), 3)
+        self.assertIn("HIGHWATER_SECURITY_CLUSTER_SECRET", nodes[0].log.read_text())
+
+    def test_bitnamis_single_node_keeps_its_data_in_its_volume(self):
+        node = self.service("kafka", BITNAMI, ["/bitnami"], ID).start().wait_until_ok()
+        self.forward("127.0.0.1", 9092, f"{node.ip}:9092")
+        self.assert_reached("kafka:9092", "localhost:9092")
+        node.stop()
+        again = Container(self, "0123456789ab", BITNAMI, {"/bitnami": node.mounts["/bitnami"]}).start().wait_until_ok()
+        self.assertEqual(kcat(again.ip, "-C", "-t", "t", "-c", "1"), "from the host\n")
+
+    def test_bitnamis_external_listener_takes_the_admin_port(self):
+        more = {
+            "KAFKA_CFG_LISTENERS": "PLAINTEXT://:9092,CONTROLLER://:9093,EXTERNAL://:9094",
+            "KAFKA_CFG_ADVERTISED_LISTENERS": "PLAINTEXT://kafka:9092,EXTERNAL://localhost:9094",
+            "KAFKA_CFG_LISTENER_SECURITY_PROTOCOL_MAP": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,EXTERNAL:PLAINTEXT",
+        }
+        node = self.service("kafka", BITNAMI | more, ["/bitnami/kafka"], ID).start()
+        wait_for("the first lines", lambda: "shard 0" in node.log.read_text() or node.process.poll() is not None)
+        self.assertIn("--admin 127.0.0.1:9095", node.log.read_text())
+        node.wait_until_ok(port=9095)
+        self.forward("127.0.0.1", 9094, f"{node.ip}:9094")
+        self.assert_reached("kafka:9092", "localhost:9094")
+
+    def test_own_keys_outrank_variables_which_outrank_a_mounted_file(self):
+        (self.work / "server.properties").write_text("node.id=5\nlog.retention.hours=730\nnum.partitions=7\n")
+        env = {"KAFKA_NODE_ID": "6", "KAFKA_NUM_PARTITIONS": "4", "HIGHWATER_CLUSTER_TOPIC_DEFAULTS_PARTITIONS": "2"}
+        mounts = {"/mnt/shared/config/server.properties": self.work / "server.properties"}
+        node = Container(self, ID, env | PAGE, mounts).start().wait_until_ok()
+        self.forward("127.0.0.1", 9092, f"{node.ip}:9092")
+        kcat("127.0.0.1", "-P", "-t", "t", input="hello\n")
+        for words in "broker 6 at 127.0.0.1:9092", "with 2 partitions":
+            self.assertIn(words, kcat("127.0.0.1", "-L", "-t", "t"))
+        self.assertIn(MONTH_MS, get(f"http://{node.ip}:9094/api/topic?name=t")[1])
+        self.assertIn("ignoring KAFKA_NUM_PARTITIONS: outranked", node.log.read_text())
+
+    def test_a_node_stays_with_its_data_and_an_older_one_only_names_the_variables(self):
+        added = {"KAFKA_LOG_DIRS": "/tmp/kafka-logs", "KAFKA_BROKER_RACK": "r1"}
+        for name, first, words in ("older", {}, "ignoring KAFKA_BROKER_RACK, "), ("newer", {"KAFKA_NODE_ID": "1"}, "cluster.rack=r1"):
+            node = self.service(name, first).start().wait_until_ok()
+            node.exec("highwater", "topic", "create", "t", "--timeout", str(SECONDS_MAX))
+            node.stop()
+            node.env |= added
+            node.start().wait_until_ok()
+            self.assertIn('topic "t"', kcat(node.ip, "-L"))
+            self.assertRegex(node.log.read_text(), "ignoring .*KAFKA_LOG_DIRS")
+            self.assertIn(words, node.log.read_text())
+            self.assertEqual("cluster.rack" in node.log.read_text(), name == "newer")
+
+    def test_a_translated_properties_file_runs_a_node(self):
+        properties = "# für später\r\nbroker.id = 3\r\nlog.dirs=/var/lib/highwater/data\r\nnum.io.threads=8\r\n"
+        (self.work / "server.properties").write_bytes(properties.encode("latin-1"))
+        (self.work / "node.yaml").touch()
+        node = Container(self, "broker", mounts={f"/{name}": self.work / name for name in ("server.properties", "node.yaml")})
+        yaml = node.exec("highwater", "config", "from-kafka", "/server.properties")
+        self.assertIn("# num.io.threads: ", yaml)
+        self.assertIn("none of a Kafka broker's settings", node.exec("highwater", "config", "from-kafka", "/node.yaml", status=1))
+        (self.work / "node.yaml").write_text(yaml)
+        node.start("serve", "--config", "/node.yaml", "--admin", "0.0.0.0:9094").wait_until_ok()
+        self.assertIn("broker 3 at broker:9092", kcat(node.ip, "-L"))
+        self.assertIn("starting node 3 as a standalone broker, with its data in /var/lib/highwater/data", node.log.read_text())
+
+    def test_with_arguments_the_variables_are_named(self):
+        node = Container(self, "broker", {"KAFKA_NODE_ID": "7"}).start("serve", "--admin", "0.0.0.0:9094").wait_until_ok()
+        self.assertIn("ignoring KAFKA_NODE_ID", node.log.read_text())
+
+    def test_a_node_does_not_start_without_the_protection_or_among_the_files_of_kafka(self):
+        def refusal(container):
+            return container.exec(*self.image.entrypoint, status=1)
+
+        tls = {"KAFKA_LISTENERS": "SSL://:9093", "KAFKA_SSL_KEYSTORE_FILENAME": "broker.jks"}
+        self.assertIn("KAFKA_SSL_KEYSTORE_FILENAME: TLS takes PEM files", refusal(self.service("a", tls)))
+        acls = apache(voters="1@b:29093,2@c:29093") | {"KAFKA_AUTHORIZER_CLASS_NAME": "A", "KAFKA_SUPER_USERS": "User:a"}
+        self.assertIn("needs a secret", refusal(self.service("b", acls)))
+        used = self.service("c", {}, ["/var/lib/kafka/data"])
+        (used.mounts["/var/lib/kafka/data"] / "meta.properties").touch()
+        self.assertIn("holds the files of a Kafka broker", refusal(used))
+        self.assertEqual([file.name for file in used.mounts["/var/lib/kafka/data"].iterdir()], ["meta.properties"])
 
 
 if __name__ == "__main__":

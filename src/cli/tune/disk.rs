@@ -16,8 +16,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::DiskArgs;
+use crate::config_file::load_or_refuse;
 use crate::output::{environment, pretty, print};
-use crate::serve::load_or_refuse;
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_node::config::Sources;
 use highwater_store::direct::{AlignedBuffer, BLOCK, DirectFile};

@@ -16,8 +16,8 @@ use serde_json::json;
 
 use self::checks::{TuneFinding, TuneVerdict};
 use self::host::{KernelFiles, KernelSettingChange};
+use super::config_file::{load_or_refuse, with_file};
 use super::output::{environment, pretty, print, refused};
-use super::serve::{load_or_refuse, with_file};
 use highwater_base::error::Failure;
 use highwater_node::config::{Config, Sources};
 

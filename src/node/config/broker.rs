@@ -122,6 +122,16 @@ pub(super) fn advice(unknown: &str) -> Option<String> {
     })
 }
 
+/// Returns the number of the first line that sets a broker setting in the form of Kafka's properties files.
+pub(super) fn first_property(text: &str) -> Option<usize> {
+    let is_setting = |name: &str| {
+        ["listeners", "process.roles", "zookeeper.connect"].contains(&name)
+            || (name.contains('.') && !name.contains(['_', '-']) && advice(name).is_some())
+    };
+    let is_property = |line: &str| line.split_once('=').is_some_and(|(name, _)| is_setting(name.trim()));
+    text.lines().position(is_property).map(|index| index + 1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::keys::KEYS;

@@ -4,6 +4,7 @@
 //! [`PROBLEMS_MAX`] problems are reported together. Each problem says where the offending value was set.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use super::compat::{KeyMapping, OTHER_KEYS};
@@ -162,16 +163,33 @@ pub(crate) fn check_values(sources: &Sources) -> Result<(), Problems> {
 
 /// Like [`load`], with `host` as the host name.
 pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<LoadedConfig, Problems> {
-    let mut reader = LayerReader::of(host, sources);
+    LayerReader::of(host, sources).finish_with_profile()
+}
 
-    // The other layers choose the profile, but they also override its keys. So the profile's keys are applied first.
-    let chosen = reader.with_only("profile");
-    let rest = std::mem::take(&mut reader.assignments);
-    if let Some(profile) = chosen.profile {
-        reader.read_profile(profile);
+/// Like [`load`], with two more layers between the profile and the file: the `defaults` of the image, and over them
+/// the keys that were `translated` from Kafka's settings, as `(path, value, origin)`.
+pub fn load_over(
+    defaults: &[Setting],
+    translated: &[(&'static str, &str, &Origin)],
+    sources: &Sources,
+) -> Result<LoadedConfig, Problems> {
+    let mut reader = LayerReader::of(super::host::host_name(), sources);
+    let above = std::mem::take(&mut reader.assignments);
+    reader.read_flags(defaults);
+    for &(path, value, origin) in translated {
+        reader.assign(path, RawSetting::of_text(value), origin.clone());
     }
-    reader.assignments.extend(rest);
-    reader.finish()
+    reader.assignments.extend(above);
+    reader.finish_with_profile()
+}
+
+/// Returns the keys that the file and the variables set, each with its value if that is a text, and its origin.
+pub fn own_keys(sources: &Sources) -> BTreeMap<&'static str, (String, Origin)> {
+    let reader = LayerReader::of(None, &Sources { flags: Vec::new(), ..sources.clone() });
+    let entry = |KeyAssignment { key, raw, origin }| {
+        (KEYS[key].path, (RawSetting::text(&raw).unwrap_or_default().to_owned(), origin))
+    };
+    reader.assignments.into_iter().map(entry).collect()
 }
 
 /// Validates a configuration built in code, by the same rules as a configuration file, and applies its profile.
@@ -252,7 +270,7 @@ fn is_cli_variable(name: &str) -> bool {
 /// container in the Service's namespace. For example, a Service named `highwater` produces
 /// `HIGHWATER_SERVICE_HOST`, `HIGHWATER_PORT=tcp://10.0.0.1:9092`, `HIGHWATER_PORT_9092_TCP_ADDR` and more.
 /// Docker's links set the same kinds of variables.
-fn is_kubernetes_service_var(name: &str, value: &str) -> bool {
+pub(super) fn is_kubernetes_service_var(name: &str, value: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();
     let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
     match words.as_slice() {
@@ -355,6 +373,13 @@ impl LayerReader {
         match yaml::parse(text) {
             Err(e) => self.problem(origin(e.line), e.what),
             Ok(root) => self.walk("", &root, origin),
+        }
+        // YAML's complaints about such a file would not help, and might quote a password.
+        if let Some(line) = super::broker::first_property(text).filter(|_| !self.problems.is_empty()) {
+            self.problems.clear();
+            let message = "this is a line of Kafka's properties, and a configuration is YAML; `highwater config \
+                           from-kafka FILE` translates a broker's properties";
+            self.problem(origin(line), message.into());
         }
     }
 
@@ -498,6 +523,17 @@ impl LayerReader {
         }
     }
 
+    fn finish_with_profile(mut self) -> Result<LoadedConfig, Problems> {
+        // The other layers choose the profile, but they also override its keys. So the profile's keys are applied first.
+        let chosen = self.with_only("profile");
+        let rest = std::mem::take(&mut self.assignments);
+        if let Some(profile) = chosen.profile {
+            self.read_profile(profile);
+        }
+        self.assignments.extend(rest);
+        self.finish()
+    }
+
     /// Applies every assignment in order, so that the last layer wins, and checks the resulting configuration.
     fn finish(mut self) -> Result<LoadedConfig, Problems> {
         let mut config = Config::default();
@@ -523,6 +559,11 @@ impl LayerReader {
         let is_set = key_index("cluster.client_addr").is_some_and(|key| origins[key] != Origin::Default);
         if is_set && config.listeners().iter().all(|listener| listener.addr != client_addr) {
             self.warnings.push("`cluster.client_addr` is ignored: `kafka.listeners` replaces it".into());
+        }
+        let advertised = &config.cluster.client_addr_advertised;
+        if advertised.is_some() && config.listeners().iter().all(|it| it.advertised != *advertised) {
+            self.warnings
+                .push("`cluster.client_addr_advertised` is ignored: `kafka.listeners` replaces it".into());
         }
         for (path, of, sentence) in config.advertise_host(self.host.as_deref()) {
             let index = |path| key_index(path).expect("the table has it");

@@ -23,6 +23,8 @@ mod cores;
 #[doc(hidden)]
 pub mod declared;
 mod forming;
+#[doc(hidden)]
+pub mod from_kafka;
 mod host;
 mod host_name;
 mod keys;
@@ -73,7 +75,7 @@ pub use host::{CoreClaims, memory_limit};
 #[cfg(feature = "node")]
 pub(crate) use layers::check_values;
 #[doc(hidden)]
-pub use layers::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
+pub use layers::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name, load_over, own_keys};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use layers::{
     ENV_CONFIG, ENV_PREFIX, LoadedConfig, Setting, Sources, check, cores_settings, load, log_format,

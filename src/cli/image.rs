@@ -1,0 +1,278 @@
+//! Configures a node in the image, which may have taken the place of Apache's or Bitnami's image of Kafka.
+//!
+//! Kafka's variables outrank the entry point's flags, and the user's own keys outrank both. They apply only to a data
+//! directory that was first made with them. An older node has run without them, and would get another id, another
+//! directory or a shorter retention.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+
+use super::config_file::{load_or_refuse, read_kafka_file};
+use super::output::refused;
+use highwater_base::error::{ExitStatus, Failure};
+use highwater_node::config::from_kafka::{
+    Property, Translation, add_default_listener, read_variables, translate,
+};
+use highwater_node::config::{LoadedConfig, Origin, Setting, Sources, load_over, own_keys};
+use highwater_node::runtime::data_dir::LOCK;
+
+/// An empty file in a data directory that was first made with Kafka's settings.
+const MARKER: &str = "from-kafka";
+/// Where the users of Kafka's images mount a properties file.
+const PROPERTIES_FILES: [&str; 2] =
+    ["/mnt/shared/config/server.properties", "/bitnami/kafka/config/server.properties"];
+/// Where they mount a volume without setting `log.dirs`.
+const DATA_DIRS: [&str; 4] =
+    ["/bitnami/kafka/data", "/var/lib/kafka/data", "/tmp/kraft-combined-logs", "/tmp/kafka-logs"];
+const DATA_DIR: &str = "storage.data_dir";
+const CLIENT_KEYS: [&str; 2] = ["cluster.client_addr", "cluster.client_addr_advertised"];
+const CLUSTER_KEYS: [&str; 5] = [
+    "cluster.mode",
+    "cluster.seeds",
+    "cluster.roles",
+    "cluster.cluster_addr",
+    "cluster.cluster_addr_advertised",
+];
+
+/// A node's configuration, and the part that Kafka's settings have in it.
+pub(super) struct NodeConfig {
+    pub loaded: LoadedConfig,
+    /// The keys that Kafka's settings have set, or `None` if these do not apply to the node.
+    pub translated: Option<Vec<String>>,
+}
+
+/// Loads the configuration. The flags in `sources` are those of the entry point.
+pub(super) fn load(sources: &Sources) -> Result<NodeConfig, Failure> {
+    let variables = read_variables(&sources.env);
+    let file = PROPERTIES_FILES.iter().map(Path::new).find(|path| path.is_file());
+    let own_dir = sources.flags.iter().rfind(|flag| flag.path == DATA_DIR).map_or("", |flag| &flag.value);
+    let own_dir = Path::new(own_dir);
+    let is_mounted = |dir: &&str| volume_of(Path::new(dir)).is_some_and(|at| !own_dir.starts_with(at));
+    let volume = DATA_DIRS.into_iter().find(is_mounted);
+    let labels: Vec<String> =
+        variables.iter().map(Property::label).chain(file.map(|path| path.display().to_string())).collect();
+    if is_older(own_dir) || (labels.is_empty() && volume.is_none() && !own_dir.join(MARKER).exists()) {
+        return without_kafkas(sources, &labels);
+    }
+    let mut properties = file.map(read_kafka_file).transpose()?.unwrap_or_default();
+    properties.extend(variables);
+    // A node never leaves its data behind because a variable or a volume was added.
+    let kept_dir = holds_node(own_dir).then_some(own_dir);
+    let config = with_kafkas(sources, properties, kept_dir, volume)?;
+    let data_dir = &config.loaded.config.storage.data_dir;
+    if !is_older(data_dir) {
+        return Ok(config);
+    }
+    let mut sources = sources.clone();
+    sources.flags.push(setting(DATA_DIR, data_dir.display()));
+    without_kafkas(&sources, &labels)
+}
+
+fn without_kafkas(sources: &Sources, labels: &[String]) -> Result<NodeConfig, Failure> {
+    let mut loaded = load_or_refuse(sources)?;
+    if !labels.is_empty() {
+        loaded.warnings.push(format!(
+            "ignoring {}: Kafka's settings apply only to a data directory that was first made with them; use \
+             HIGHWATER_ variables for this one",
+            labels.join(", ")
+        ));
+    }
+    for (path, (value, origin)) in own_keys(sources) {
+        if let Some(flag) =
+            sources.flags.iter().rfind(|flag| flag.path == path).filter(|flag| flag.value != value)
+        {
+            loaded.warnings.push(format!(
+                "ignoring `{path}` ({origin}): the image's entry point sets it to {}; with the argument `serve`, it sets nothing",
+                flag.value
+            ));
+        }
+    }
+    Ok(NodeConfig { loaded, translated: None })
+}
+
+fn with_kafkas(
+    sources: &Sources,
+    mut properties: Vec<Property>,
+    kept_dir: Option<&Path>,
+    volume: Option<&str>,
+) -> Result<NodeConfig, Failure> {
+    if properties.iter().any(Property::is_bitnamis) {
+        add_default_listener(&mut properties);
+    }
+    let cluster_id =
+        sources.env.iter().find(|(name, _)| name == "CLUSTER_ID" || name == "KAFKA_KRAFT_CLUSTER_ID");
+    let mut kafkas =
+        translate(properties, own_address().as_deref()).map_err(|why| refused(why.to_string()))?;
+    let own = own_keys(sources);
+    yield_to(&own, &mut kafkas);
+
+    let mut user = Sources { flags: Vec::new(), ..sources.clone() };
+    let (mut defaults, mut warnings) = (sources.flags.clone(), Vec::new());
+    defaults.extend(volume.map(|dir| setting(DATA_DIR, dir)));
+    if let Some(dir) = kept_dir {
+        let why = format!("the node has its data in {} already", dir.display());
+        let differs = |value: &str| Path::new(value) != dir;
+        if kafkas.value(DATA_DIR).is_some_and(differs) {
+            kafkas.withdraw(&[DATA_DIR], &why);
+        }
+        let other = own.get(DATA_DIR).filter(|(value, _)| differs(value));
+        warnings.extend(other.map(|(_, origin)| format!("ignoring `{DATA_DIR}` ({origin}): {why}")));
+        user.flags.push(setting(DATA_DIR, dir.display()));
+    }
+    let is_member = kafkas.value("cluster.mode") == Some("cluster");
+    if kafkas.value("kafka.listeners").is_some() || own.contains_key("kafka.listeners") {
+        defaults.retain(|flag| !CLIENT_KEYS.contains(&&*flag.path));
+    } else if is_member || kafkas.value("cluster.client_addr").is_some() {
+        defaults.retain(|flag| flag.path != "cluster.client_addr_advertised");
+    }
+    if !own.contains_key("admin.addr") {
+        warnings.extend(move_admin_port(&mut defaults, &kafkas));
+    }
+    let has_own_security = own.keys().any(|path| path.starts_with("security.") || *path == "kafka.listeners");
+    // Such a Kafka cluster admits whoever knows its id. One that protects anything needs a real secret.
+    if is_member && !has_own_security && !kafkas.is_protected {
+        let id = cluster_id.map_or("", |(_, id)| id);
+        defaults.push(setting("security.cluster_secret", format!("Kafka's cluster id: {id}")));
+        warnings.push(
+            "as with Kafka's PLAINTEXT controllers, whoever reaches this node and knows the cluster's id can join the \
+             cluster; to prevent that, give all nodes the same HIGHWATER_SECURITY_CLUSTER_SECRET"
+                .into(),
+        );
+    }
+    warnings.extend(describe(&kafkas));
+    let keys = Vec::from_iter(kafkas.keys.iter().map(|key| (key.path, &*key.value, &key.source.origin)));
+    // The warnings say what to do instead of an ignored setting, such as a key store, whose lack is the problem.
+    let mut loaded = load_over(&defaults, &keys, &user)
+        .map_err(|why| refused(format!("{why}\n{}", warnings.join("\n"))))?;
+    let data_dir = &loaded.config.storage.data_dir;
+    if volume_of(data_dir).is_none() {
+        warnings.push(format!(
+            "{} is on no volume: the data is lost when the container is removed",
+            data_dir.display()
+        ));
+    }
+    loaded.warnings.extend(warnings);
+    let translated = kafkas.keys.iter().map(|key| format!("{}={}", key.path, key.value)).collect();
+    Ok(NodeConfig { loaded, translated: Some(translated) })
+}
+
+/// Withdraws the translated keys that the user has set, and those that would defeat the user's.
+fn yield_to(own: &BTreeMap<&'static str, (String, Origin)>, kafkas: &mut Translation) {
+    for (&path, (_, origin)) in own {
+        let rivals: &[&str] = match path {
+            "cluster.mode" | "cluster.seeds" => &CLUSTER_KEYS,
+            "cluster.topic_defaults.partitions" => &["kafka.auto_create_partitions"],
+            "kafka.listeners" => &CLIENT_KEYS,
+            // A plain address must not replace listeners that have TLS or SASL.
+            _ if CLIENT_KEYS.contains(&path) && !kafkas.is_protected => &["kafka.listeners"],
+            _ => &[],
+        };
+        kafkas.withdraw(&[&[path], rivals].concat(), &format!("outranked by `{path}` ({origin})"));
+    }
+}
+
+/// Moves the admin port away from Kafka's listeners, and to loopback if clients are protected. Returns a warning then.
+fn move_admin_port(defaults: &mut [Setting], kafkas: &Translation) -> Option<String> {
+    let flag = defaults.iter_mut().rfind(|flag| flag.path == "admin.addr")?;
+    let usual: SocketAddr = flag.value.parse().ok()?;
+    let port = (usual.port()..u16::MAX).find(|port| !kafkas.ports.contains(port))?;
+    let addr =
+        SocketAddr::new(if kafkas.is_protected { Ipv4Addr::LOCALHOST.into() } else { usual.ip() }, port);
+    *flag = setting("admin.addr", addr);
+    let why = match port == usual.port() {
+        true => "clients have TLS, SASL or ACLs".into(),
+        false => format!("a listener has port {}; commands need `--admin 127.0.0.1:{port}`", usual.port()),
+    };
+    (addr != usual).then(|| format!("the admin port (`admin.addr`) is at {addr}, because {why}"))
+}
+
+/// Returns one warning for each reason to ignore settings, and one for each key whose effect differs from Kafka's.
+fn describe(kafkas: &Translation) -> Vec<String> {
+    let mut by_reason = BTreeMap::<&str, Vec<String>>::new();
+    for (property, why) in &kafkas.ignored {
+        by_reason.entry(why).or_default().push(property.label());
+    }
+    let ignored = by_reason.iter().map(|(why, labels)| format!("ignoring {}: {why}", labels.join(", ")));
+    let noted = kafkas.keys.iter().filter_map(|key| {
+        Some(format!("{} sets `{}`: {}", key.source.label(), key.path, key.note.as_ref()?))
+    });
+    ignored.chain(noted).collect()
+}
+
+/// Returns a warning if a node that the entry point has not configured has variables that it would have applied.
+pub(super) fn unread_variables(env: &[(String, String)]) -> Option<String> {
+    let is_setting = |it: &Property| translate(vec![it.clone()], None).map_or(true, |it| !it.keys.is_empty());
+    let variables = read_variables(env);
+    // A developer's shell may have KAFKA_HOME and the like, which are not meant for the node.
+    variables.iter().any(is_setting).then(|| {
+        let labels = Vec::from_iter(variables.iter().map(Property::label)).join(", ");
+        format!("ignoring {labels}: Kafka's variables apply only in the image, when it gets no arguments")
+    })
+}
+
+/// Refuses a directory of Kafka's. The node would look empty there, and Kafka would not start beside the node's files.
+pub(super) fn check_not_kafkas(data_dir: &Path) -> Result<(), Failure> {
+    if holds_node(data_dir) || !data_dir.join("meta.properties").exists() {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "{} holds the files of a Kafka broker, which Highwater does not read: keep them, give the node an empty \
+         directory or volume, and copy the records with MirrorMaker",
+        data_dir.display()
+    )))
+}
+
+/// Records that Kafka's settings apply to `data_dir`. The mark must be durable before the node's first file.
+pub(super) fn mark(data_dir: &Path) -> Result<(), Failure> {
+    let marker = data_dir.join(MARKER);
+    if marker.exists() {
+        return Ok(());
+    }
+    let marked = fs::create_dir_all(data_dir)
+        .and_then(|()| File::create(marker)?.sync_all())
+        .and_then(|()| File::open(data_dir)?.sync_all());
+    marked.map_err(|error| {
+        let (dir, user) = (data_dir.display(), rustix::process::getuid().as_raw());
+        let why = format!("the data directory {dir} cannot be used: {error}; mount a volume there that user {user} may write");
+        Failure::new(ExitStatus::Environment, why)
+    })
+}
+
+fn setting(path: &str, value: impl ToString) -> Setting {
+    Setting { path: path.into(), value: value.to_string(), flag: "the image".into() }
+}
+
+fn holds_node(dir: &Path) -> bool {
+    [LOCK, highwater_store::FILE_NAME].iter().any(|name| dir.join(name).exists())
+}
+
+fn is_older(dir: &Path) -> bool {
+    holds_node(dir) && !dir.join(MARKER).exists()
+}
+
+/// Returns the nearest mount point at or above `dir`, but not `/` or `/tmp`, which do not outlive a container.
+fn volume_of(dir: &Path) -> Option<String> {
+    let dir = std::path::absolute(dir).ok()?;
+    let mounts = fs::read("/proc/self/mountinfo").ok()?;
+    let mounts = String::from_utf8_lossy(&mounts);
+    let points = mounts.lines().filter_map(|line| Some(line.split(' ').nth(4)?.replace("\\040", " ")));
+    points.filter(|point| point != "/" && point != "/tmp" && dir.starts_with(point)).max_by_key(String::len)
+}
+
+/// Returns the container's only IPv4 address, if its host name is the 12 hex digits that the engine made up. Only other
+/// containers resolve that name, but a Linux host reaches the address too.
+fn own_address() -> Option<String> {
+    let name = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    let name =
+        Some(name.trim()).filter(|name| name.len() == 12 && name.chars().all(|c| c.is_ascii_hexdigit()))?;
+    let hosts = fs::read_to_string("/etc/hosts").ok()?;
+    let mut addresses = hosts.lines().filter_map(|line| {
+        let mut words = line.split_whitespace();
+        let ip: Ipv4Addr = words.next()?.parse().ok()?;
+        (!ip.is_loopback() && words.any(|word| word == name)).then_some(ip)
+    });
+    let first = addresses.next()?;
+    addresses.all(|other| other == first).then(|| first.to_string())
+}

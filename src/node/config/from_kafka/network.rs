@@ -1,0 +1,219 @@
+//! Translates the listeners and the controller quorum.
+
+use std::marker::PhantomData;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use super::properties::Property;
+use super::translation::Translation;
+use crate::config::layers::Origin;
+use crate::config::listeners::{Listener, ListenersShape};
+use crate::config::shape::{HostPort, Keywords, OneOf, RawSetting, ValueShape, shorten};
+use crate::kafka::SecurityProtocol;
+use crate::metadata::listeners::DEFAULT_LISTENER;
+
+const CLIENT_PORT: u16 = 9092;
+const PEER_PORT: u16 = 9093;
+const ADMIN_PORT: u16 = 9094;
+/// More items than any list of listeners or voters has. The rest of a longer list would not be valid either.
+const ITEMS_MAX: usize = 64;
+
+/// One item of `listeners` or `advertised.listeners`.
+#[derive(Clone)]
+struct Endpoint {
+    name: String,
+    /// `None` stands for every address of the host, or for its name.
+    host: Option<String>,
+    port: u16,
+}
+
+impl Endpoint {
+    fn parse(text: &str) -> Option<Self> {
+        let (name, address) = text.split_once("://")?;
+        let (host, port) = match address.strip_prefix(':') {
+            Some(port) => (None, port.parse().ok().filter(|port| *port != 0)?),
+            None => HostPort::parse(address).map(|at| (Some(at.host), at.port))?,
+        };
+        Some(Self { name: name.to_ascii_uppercase(), host, port })
+    }
+
+    /// Returns the address to bind, or `None` for a host name, which a node does not resolve.
+    fn addr(&self) -> Option<SocketAddr> {
+        let ip = match self.host.as_deref() {
+            None => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+            Some("localhost") => Ipv4Addr::LOCALHOST.into(),
+            Some(host) => host.parse().ok()?,
+        };
+        Some((ip, self.port).into())
+    }
+
+    fn addr_or_any(&self) -> SocketAddr {
+        self.addr().unwrap_or((Ipv4Addr::UNSPECIFIED, self.port).into())
+    }
+
+    /// Returns the address to advertise. `own_host` takes the place of a missing host or a wildcard.
+    fn advertised(&self, own_host: Option<&str>) -> Option<HostPort> {
+        let is_wildcard = self.addr().is_some_and(|addr| addr.ip().is_unspecified());
+        let host = if is_wildcard { own_host } else { self.host.as_deref() };
+        Some(HostPort { host: host?.into(), port: self.port })
+    }
+}
+
+fn endpoints(out: &mut Translation, source: Option<&Property>) -> Vec<Endpoint> {
+    let Some(source) = source else { return Vec::new() };
+    let mut all: Vec<Endpoint> = Vec::new();
+    for item in source.items().take(ITEMS_MAX) {
+        match Endpoint::parse(item) {
+            Some(one) if all.iter().any(|other| other.name == one.name) => {
+                out.refuse(source, &format!("names the listener `{}` twice", shorten(&one.name)));
+            }
+            Some(one) => all.push(one),
+            None => out.refuse_value(source, "a list such as PLAINTEXT://:9092,OUTSIDE://host:9095", item),
+        }
+    }
+    all
+}
+
+pub(super) fn translate(out: &mut Translation, own_host: Option<&str>) {
+    let (bound, told) = (out.take("listeners"), out.take("advertised.listeners"));
+    let (mut listeners, advertised) = (endpoints(out, bound.as_ref()), endpoints(out, told.as_ref()));
+    match &told {
+        _ if bound.is_some() => {}
+        // Apache's image binds what it advertises. Kafka itself and Bitnami's image have one listener by default.
+        Some(told) if matches!(told.origin, Origin::Environment(_)) && !told.is_bitnamis() => {
+            listeners.extend(advertised.iter().map(|it| Endpoint { host: None, ..it.clone() }));
+        }
+        Some(_) => listeners.push(Endpoint { name: DEFAULT_LISTENER.into(), host: None, port: CLIENT_PORT }),
+        None => {}
+    }
+    let names = out.take("controller.listener.names");
+    let has_roles = out.rest.iter().any(|it| it.name == "process.roles");
+    let controller_names: Vec<String> = match &names {
+        Some(names) => names.items().take(ITEMS_MAX).map(str::to_ascii_uppercase).collect(),
+        None => Vec::from_iter(has_roles.then(|| "CONTROLLER".into())),
+    };
+    let is_controller = |it: &Endpoint| controller_names.contains(&it.name);
+    if let Some(told) = &told {
+        let is_missing = |it: &&Endpoint| listeners.iter().all(|own| own.name != it.name);
+        for Endpoint { name, .. } in advertised.iter().filter(|it| !is_controller(it)).filter(is_missing) {
+            out.refuse(told, &format!("names `{}`, which is not in `listeners`", shorten(name)));
+        }
+    }
+    let map = out.take("listener.security.protocol.map");
+    let mut protocols = controller_names.iter().filter_map(|name| protocol_of(name, map.as_ref()));
+    out.is_protected |= protocols.any(|protocol| protocol != SecurityProtocol::Plaintext);
+    let with_advertised = |own: &Endpoint| {
+        (own.clone(), advertised.iter().find(|it| it.name == own.name).unwrap_or(own).clone())
+    };
+    let (controllers, clients): (Vec<_>, Vec<_>) =
+        listeners.iter().map(with_advertised).partition(|(own, _)| is_controller(own));
+    out.ports.extend(clients.iter().map(|(own, _)| own.port));
+    if let Some(source) = bound.as_ref().or(told.as_ref()) {
+        client_listeners(out, [source, told.as_ref().unwrap_or(source)], &clients, map.as_ref(), own_host);
+    } else {
+        out.ports.push(CLIENT_PORT);
+        out.ignored.extend(map.map(|map| (map, "there are no `listeners`".into())));
+    }
+    quorum(out, controllers.into_iter().next());
+}
+
+/// Returns the protocol that `map` gives the listener `name`, or else the one that it is named after.
+fn protocol_of(name: &str, map: Option<&Property>) -> Option<SecurityProtocol> {
+    let mut pairs = map.into_iter().flat_map(Property::items).filter_map(|pair| pair.split_once(':'));
+    let mapped = pairs.find(|(other, _)| other.trim().eq_ignore_ascii_case(name));
+    word(mapped.map_or(name, |(_, protocol)| protocol))
+}
+
+fn word<T: Keywords>(text: &str) -> Option<T> {
+    OneOf(PhantomData).read(&RawSetting::of_text(text))
+}
+
+/// Sets the keys for the listeners in `all`, each of which is given as bound and as advertised.
+fn client_listeners(
+    out: &mut Translation,
+    [source, advertised_source]: [&Property; 2],
+    all: &[(Endpoint, Endpoint)],
+    map: Option<&Property>,
+    own_host: Option<&str>,
+) {
+    let mut listeners = Vec::new();
+    for (own, told) in all {
+        let name = shorten(&own.name);
+        let Some(protocol) = protocol_of(&own.name, map) else {
+            let protocols = OneOf::<SecurityProtocol>(PhantomData).expected();
+            out.refuse(
+                source,
+                &format!("has `{name}`, which `listener.security.protocol.map` must map to {protocols}"),
+            );
+            continue;
+        };
+        let mut listener = Listener::new(&own.name, own.addr_or_any(), protocol);
+        listener.advertised = told
+            .advertised(own_host)
+            .or_else(|| own.advertised(None).map(|at| HostPort { port: told.port, ..at }));
+        if listener.advertised.is_none() && told.port != own.port {
+            out.refuse(
+                source,
+                &format!("has `{name}`, which is advertised with another port, and so needs a host there"),
+            );
+        }
+        let client_auth = format!("listener.name.{}.ssl.client.auth", own.name.to_ascii_lowercase());
+        if let Some(auth) = protocol.has_tls().then(|| out.take(&client_auth)).flatten() {
+            listener.client_auth = word(&auth.value);
+            if listener.client_auth.is_none() {
+                out.refuse_value(&auth, "none, requested or required", &auth.value);
+            }
+        }
+        out.is_protected |= protocol != SecurityProtocol::Plaintext;
+        listeners.push(listener);
+    }
+    let named = all.iter().find(|(own, _)| own.addr().is_none());
+    let note = named.map(|(own, _)| {
+        format!("listener {} binds every address, because host names are not resolved", shorten(&own.name))
+    });
+    match &listeners[..] {
+        [] => {}
+        [only] if only.name == DEFAULT_LISTENER && only.protocol == SecurityProtocol::Plaintext => {
+            out.set_with_note("cluster.client_addr", &only.addr.to_string(), source, note);
+            if let Some(advertised) = &only.advertised {
+                out.set("cluster.client_addr_advertised", &advertised.to_string(), advertised_source);
+            }
+        }
+        _ => out.set_with_note("kafka.listeners", &ListenersShape.show(&listeners), source, note),
+    }
+}
+
+/// Makes the node a member of a cluster whose seeds are Kafka's controllers, unless it is its own only controller.
+fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>) {
+    let Some(source) = out.take_first(&["controller.quorum.voters", "controller.quorum.bootstrap.servers"])
+    else {
+        return;
+    };
+    let roles = out.take("process.roles");
+    let has = |role| roles.as_ref().is_none_or(|roles| roles.items().any(|it| it.eq_ignore_ascii_case(role)));
+    let (is_broker, is_controller) = (has("broker"), has("controller"));
+    if let Some(roles) = roles.as_ref().filter(|_| !is_broker && !is_controller) {
+        return out.refuse_value(roles, "broker, controller or both", &roles.value);
+    }
+    let voters: Vec<(&str, &str)> =
+        source.items().take(ITEMS_MAX).map(|voter| voter.split_once('@').unwrap_or(("", voter))).collect();
+    if voters.len() == 1 && is_broker && is_controller {
+        return out.set("cluster.mode", "standalone", &source);
+    }
+    out.set("cluster.mode", "cluster", &source);
+    out.set("cluster.seeds", &Vec::from_iter(voters.iter().map(|(_, at)| *at)).join(","), &source);
+    if let Some(roles) = roles.as_ref().filter(|_| is_broker != is_controller) {
+        out.set("cluster.roles", if is_broker { "leader-eligible,replica-eligible" } else { "voter" }, roles);
+    }
+    let free_port = (PEER_PORT..u16::MAX)
+        .find(|port| *port != ADMIN_PORT && !out.ports.contains(port))
+        .unwrap_or(PEER_PORT);
+    let addr =
+        listener.as_ref().map_or((Ipv4Addr::UNSPECIFIED, free_port).into(), |(own, _)| own.addr_or_any());
+    out.ports.push(addr.port());
+    out.set("cluster.cluster_addr", &addr.to_string(), &source);
+    let own = voters.iter().find(|(id, _)| Some(*id) == out.value("cluster.node_id"));
+    let own = own.map(|(_, at)| at.to_string()).or_else(|| Some(listener?.1.advertised(None)?.to_string()));
+    if let Some(own) = own {
+        out.set("cluster.cluster_addr_advertised", &own, &source);
+    }
+}

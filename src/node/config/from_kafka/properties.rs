@@ -1,0 +1,134 @@
+//! Reads a Kafka broker's settings from a properties file, or from the variables of Apache's and Bitnami's images.
+
+use crate::config::layers::{Origin, is_kubernetes_service_var};
+use crate::config::shape::shorten;
+
+/// The prefix of the variables of Apache's and Confluent's images.
+const PREFIX: &str = "KAFKA_";
+/// The prefix of the variables of Bitnami's image.
+const BITNAMI_PREFIX: &str = "KAFKA_CFG_";
+/// The characters that Java counts as white space within a line.
+const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
+
+/// One setting of a Kafka broker. It has no `Debug`, because the value may be a password.
+#[derive(Clone)]
+pub struct Property {
+    /// Kafka's name, such as `log.dirs`.
+    pub name: String,
+    /// The value, without white space at its ends.
+    pub value: String,
+    /// The line or the variable.
+    pub origin: Origin,
+}
+
+impl Property {
+    /// Returns the name as the user wrote it. A line that has slipped out of a private key or a password gets no name.
+    pub fn label(&self) -> String {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+        match &self.origin {
+            Origin::Environment(variable) => variable.chars().filter(|c| is_plain(*c)).take(200).collect(),
+            Origin::Default => format!("Kafka's default for {}", self.name),
+            _ if self.name.len() <= 200 && self.name.chars().all(is_plain) && self.looks_like_setting() => {
+                self.name.clone()
+            }
+            Origin::File(_, line) => format!("line {line}"),
+            other => shorten(&other.to_string()),
+        }
+    }
+
+    fn looks_like_setting(&self) -> bool {
+        self.name.contains('.') || ["listeners", "port"].contains(&&*self.name)
+    }
+
+    /// Whether this is a variable of Bitnami's image.
+    pub fn is_bitnamis(&self) -> bool {
+        matches!(&self.origin, Origin::Environment(name) if name.starts_with(BITNAMI_PREFIX))
+    }
+
+    /// Returns the items of a value with commas.
+    pub(super) fn items(&self) -> impl Iterator<Item = &str> {
+        self.value.split(',').map(str::trim).filter(|item| !item.is_empty())
+    }
+}
+
+/// Returns the settings in `KAFKA_*` variables. Those in `KAFKA_CFG_*` come last, so that they win.
+pub fn read_variables(env: &[(String, String)]) -> Vec<Property> {
+    let property = |(variable, value): &(String, String)| {
+        let name = variable.strip_prefix(BITNAMI_PREFIX).or_else(|| variable.strip_prefix(PREFIX))?;
+        // One underscore stands for a dot, two for an underscore, and three for a hyphen.
+        let name = name.to_ascii_lowercase().replace('_', ".").replace("...", "-").replace("..", "_");
+        Some(Property { name, value: value.trim().into(), origin: Origin::Environment(variable.clone()) })
+    };
+    let own = env.iter().filter(|(name, value)| !is_kubernetes_service_var(name, value));
+    let mut all: Vec<Property> = own.filter_map(property).collect();
+    all.sort_by_key(|property| (property.is_bitnamis(), property.name.clone()));
+    all
+}
+
+/// Adds Kafka's default listener, which binds every address, unless `properties` have listeners.
+pub fn add_default_listener(properties: &mut Vec<Property>) {
+    if !properties.iter().any(|it| it.name == "listeners" || it.name == "advertised.listeners") {
+        let (name, value) = ("listeners".into(), "PLAINTEXT://:9092".into());
+        properties.push(Property { name, value, origin: Origin::Default });
+    }
+}
+
+/// Returns the settings in the text of the file `file`, which has the format of `java.util.Properties`.
+pub fn read_properties(file: &str, text: &str) -> Vec<Property> {
+    let text = text.replace("\r\n", "\n");
+    let mut lines = text.split(['\n', '\r']).map(|line| line.trim_start_matches(BLANKS)).zip(1..);
+    let mut all = Vec::new();
+    while let Some((first, number)) = lines.next() {
+        if first.is_empty() || first.starts_with(['#', '!']) {
+            continue;
+        }
+        let (mut line, mut part) = (first.to_owned(), first);
+        while (part.len() - part.trim_end_matches('\\').len()) % 2 == 1 {
+            line.pop();
+            part = lines.next().map_or("", |(next, _)| next);
+            line.push_str(part);
+        }
+        let (name, value) = split(&line);
+        let (name, value) = (unescape(name), unescape(value).trim().to_owned());
+        all.push(Property { name, value, origin: Origin::File(file.into(), number) });
+    }
+    all
+}
+
+/// Splits a line at the first `=`, `:` or blank that is not escaped.
+fn split(line: &str) -> (&str, &str) {
+    let mut is_escaped = false;
+    let end = line.find(|c: char| {
+        let ends = !is_escaped && (c == '=' || c == ':' || BLANKS.contains(&c));
+        is_escaped = !is_escaped && c == '\\';
+        ends
+    });
+    let (name, rest) = line.split_at(end.unwrap_or(line.len()));
+    let rest = rest.trim_start_matches(BLANKS);
+    (name, rest.strip_prefix(['=', ':']).unwrap_or(rest))
+}
+
+fn unescape(text: &str) -> String {
+    let mut units = Vec::new();
+    let mut chars = text.chars();
+    while let Some(c) = chars.next() {
+        let plain = match (c == '\\').then(|| chars.next()).flatten() {
+            None => c,
+            Some('t') => '\t',
+            Some('n') => '\n',
+            Some('r') => '\r',
+            Some('f') => '\x0c',
+            Some('u') => match chars.as_str().get(..4).and_then(|hex| u16::from_str_radix(hex, 16).ok()) {
+                Some(unit) => {
+                    units.push(unit);
+                    chars.nth(3);
+                    continue;
+                }
+                None => 'u',
+            },
+            Some(other) => other,
+        };
+        units.extend_from_slice(plain.encode_utf16(&mut [0; 2]));
+    }
+    String::from_utf16_lossy(&units)
+}
