@@ -14,7 +14,7 @@ use crate::values::{host_port, key_and_value};
 /// The subcommands of `highwater cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show the nodes, the voters, the metadata leader, and what the loss of one node or rack would stop
+    /// Show the nodes, the voters, the metadata leader, and what the loss of one node, host or rack would stop
     Status(AdminArgs),
     /// Wait until all nodes are up and all replicas are in sync; then fail with status 6 if records are set aside
     Wait(AdminArgs),

@@ -27,7 +27,7 @@ use crate::output::{count, pretty, print, printable};
 use crate::{AdminArgs, ClusterCommand, damage, set_aside};
 use highwater_base::error::Failure;
 use highwater_node::runtime::mismatches::Mismatch;
-use status::ClusterStatus;
+use status::{ClusterStatus, Hosts};
 
 impl ClusterCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
@@ -72,8 +72,10 @@ fn status(node: &mut dyn AdminApi, args: &AdminArgs, out: &mut dyn Write) -> Res
     // The status needs no login, and must show while the cluster is in trouble.
     if status.leader.is_some() && status.nodes.len() > 1 {
         if let Some(outages) = get_if_available::<Vec<_>>(node, "/cluster/outages") {
-            text += &status::render_outages(&outages);
+            let hosts: Option<Hosts> = get_if_available(node, "/cluster/hosts");
+            text += &status.render_outages(&outages, hosts.as_ref().map_or(&[], |hosts| &hosts.critical));
             value["outages"] = json!(outages);
+            value["hosts"] = json!(hosts);
         }
         if let Some(balance) = get_if_available(node, "/cluster/balance") {
             text += &balancer::render(&balance);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use highwater_shards::ids::NodeId;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::output::{Align, TextTable, count, list, or_dash, printable};
 use highwater_control::forming::OtherCluster;
@@ -62,6 +62,13 @@ struct RaftMemberRow {
     /// How many metadata log entries the member lags behind. Only the leader reports this field and `silent_ms`.
     behind: Option<u64>,
     silent_ms: Option<u64>,
+}
+
+/// The response to `GET /cluster/hosts`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Hosts {
+    /// The voters of each host that has several, and without which the others have no majority.
+    pub critical: Vec<Vec<u32>>,
 }
 
 impl ClusterStatus {
@@ -127,10 +134,12 @@ impl ClusterStatus {
         for id in BTreeSet::from_iter(self.ids()) {
             let node = self.nodes.iter().find(|node| node.id == id);
             let member = self.members.iter().find(|member| member.id == id);
+            // A standalone node has no port for peers.
+            let peer_address = member.map(|member| &member.address).filter(|it| !it.ends_with(":0"));
             table.row([
                 id.to_string(),
                 or_dash(node.map(|node| format!("{}:{}", printable(&node.host), node.port))),
-                or_dash(member.map(|member| printable(&member.address))),
+                or_dash(peer_address.map(|address| printable(address))),
                 or_dash(node.and_then(|node| node.rack.as_deref()).map(printable)),
                 or_dash(member.map(|member| if member.votes { "yes" } else { "no" })),
                 or_dash(member.and_then(|member| member.behind)),
@@ -146,6 +155,25 @@ impl ClusterStatus {
         out
     }
 
+    pub(super) fn render_outages(&self, outages: &[Outage], critical_hosts: &[Vec<u32>]) -> String {
+        let mut losses =
+            Vec::from_iter(critical_hosts.iter().map(|nodes| {
+                format!("one host would stop everything: the voters {} run on it", list(nodes))
+            }));
+        // The outages leave out a rack that has all nodes.
+        let first_rack = self.nodes.first().and_then(|node| node.rack.as_ref());
+        let only_rack = first_rack.filter(|_| self.nodes.iter().all(|node| node.rack.as_ref() == first_rack));
+        losses
+            .extend(only_rack.map(|rack| format!("rack {rack} would stop everything: all nodes are in it")));
+        losses.extend(outages.iter().map(|it| format!("{} would stop {}", it.without, it.effect())));
+        let mut out = String::from_iter(losses.iter().map(|loss| format!("losing {}\n", printable(loss))));
+        if outages.is_empty() && only_rack.is_none() {
+            out += if critical_hosts.is_empty() { "" } else { "apart from that, " };
+            out += "no single node or rack would stop anything\n";
+        }
+        out
+    }
+
     fn state(&self, id: u32, node: Option<&BrokerRow>, member: Option<&RaftMemberRow>) -> String {
         let silent = member.and_then(|member| member.silent_ms).filter(|silent| *silent >= SILENT_MS);
         match (node, silent) {
@@ -158,12 +186,4 @@ impl ClusterStatus {
             (Some(_), None) => "up".into(),
         }
     }
-}
-
-pub(super) fn render_outages(outages: &[Outage]) -> String {
-    if outages.is_empty() {
-        return "no single node or rack would stop anything\n".into();
-    }
-    let line = |it: &Outage| printable(&format!("losing {} would stop {}", it.without, it.effect())) + "\n";
-    outages.iter().map(line).collect()
 }

@@ -250,7 +250,7 @@ fn undeclared(image: &Image) -> Option<Mismatch> {
     })
 }
 
-fn named(nodes: &[NodeId]) -> String {
+pub(super) fn named(nodes: &[NodeId]) -> String {
     let ids = Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(", ");
     format!("node{} {ids}", if nodes.len() == 1 { "" } else { "s" })
 }

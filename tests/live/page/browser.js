@@ -127,7 +127,7 @@ const checks = {
 
   async 'nodes, cores, times and streams show the traffic'() {
     for (const [key, name, pattern] of [
-      ['4', 'nodes', /Node 1 up .* Node 2 up .* Node 3 up .* What one failure would stop No single node or rack/],
+      ['4', 'nodes', /Node 1 up .* Node 2 up .* Node 3 up .* What one failure would stop .*the host of nodes 1, 2, 3 everything/],
       ['6', 'cores', /Node 3 Core 0 \d+% busy .*orders \d.* turns: p99\.9 (up to|over) .* Core 1/],
       ['7', 'time', /is the slowest step .* Flush on the leader .*(Replication to node \d .*){2}High watermark [1-9]/],
       ['8', 'streams', /Node 3 core \d Node 2 core \d in sync \d+ [1-9]\S* \w+\/s \d+% [1-9]/],

@@ -190,7 +190,12 @@ async fn answer(
     }
     if matches!(
         path,
-        "/cluster/layout" | "/cluster/moving" | "/cluster/damage" | "/cluster/cores" | "/cluster/services"
+        "/cluster/layout"
+            | "/cluster/moving"
+            | "/cluster/damage"
+            | "/cluster/cores"
+            | "/cluster/services"
+            | "/cluster/hosts"
     ) || balance::is_route(path)
     {
         if request.extensions().get::<guard::Superuser>().is_none()
@@ -203,6 +208,9 @@ async fn answer(
         }
         if path == "/cluster/cores" {
             return operations::respond(Ok(page.placement().await));
+        }
+        if path == "/cluster/hosts" {
+            return operations::respond(page.hosts_json().await.ok_or_else(operations::stopping));
         }
         if path == "/cluster/services" {
             return typed(StatusCode::OK, "application/json", page.services(String::new()).await);

@@ -42,6 +42,7 @@ const EXCERPTS_MAX: usize = 8;
 
 pub struct LocalQueryHandler {
     started_ms: i64,
+    boot_id: Option<String>,
     pub(in crate::runtime) io: IoStatus,
     /// The node, and its number of shards.
     pub(super) own: (NodeId, u16),
@@ -77,6 +78,7 @@ impl LocalQueryHandler {
         let shards = u16::try_from(gates.len()).expect("shards are counted in 16 bits");
         Self {
             started_ms: clock::wall_ms(),
+            boot_id: super::hosts::boot_id(),
             io,
             own: (config.cluster.node_id, shards),
             reservations: Reservations::new(config.cores.reserved.clone(), shards)
@@ -137,6 +139,7 @@ impl LocalQueryHandler {
         match query {
             PageQuery::Repair(action) => return Ok(seal(SCHEMA, &self.repair(action).await)),
             PageQuery::Io => return Ok(seal(SCHEMA, &self.io)),
+            PageQuery::BootId => return Ok(seal(SCHEMA, &self.boot_id)),
             PageQuery::Placed => return Ok(seal(SCHEMA, &self.placed().await)),
             PageQuery::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
             PageQuery::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
@@ -174,6 +177,7 @@ impl LocalQueryHandler {
             }
             PageQuery::Repair(_)
             | PageQuery::Io
+            | PageQuery::BootId
             | PageQuery::Placed
             | PageQuery::Move(_)
             | PageQuery::Handoffs

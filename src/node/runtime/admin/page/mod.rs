@@ -13,6 +13,7 @@ mod cores;
 mod files;
 mod groups;
 mod handoffs;
+mod hosts;
 mod local;
 mod messages;
 mod overview;
@@ -190,9 +191,11 @@ impl QueryRelay {
 
 fn time_max(query: &PageQuery) -> Duration {
     match query {
-        PageQuery::Node | PageQuery::Io | PageQuery::Damage | PageQuery::SetAside { is_for_page: true } => {
-            OVERVIEW_TIME_MAX
-        }
+        PageQuery::Node
+        | PageQuery::Io
+        | PageQuery::BootId
+        | PageQuery::Damage
+        | PageQuery::SetAside { is_for_page: true } => OVERVIEW_TIME_MAX,
         PageQuery::Move(_) => MOVE_TIME_MAX,
         _ => QUERY_TIME_MAX,
     }

@@ -18,6 +18,7 @@ use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{DiskId, Image, NodeInfo};
 use crate::net::CallError;
 use crate::runtime::admin::damage::DamageSurvey;
+use crate::runtime::mismatches::named;
 use crate::runtime::{Command, Snapshot};
 
 /// How long an overview is served before a new one is made.
@@ -35,12 +36,13 @@ impl AdminPage {
         let other_clusters = self.local.command(|reply| Command::OtherClusters { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
         let queries = snapshot.image.nodes.keys().map(|node| (*node, PageQuery::Node)).collect();
-        let (answers, damage, set_aside, io, bucket) = tokio::join!(
+        let (answers, damage, set_aside, io, bucket, hosts) = tokio::join!(
             self.ask(queries),
             self.ask_all(&snapshot.image, PageQuery::Damage),
             self.set_aside(&snapshot.image, true),
             self.ask_all(&snapshot.image, PageQuery::Io),
-            self.bucket_problem(&snapshot.image)
+            self.bucket_problem(&snapshot.image),
+            self.critical_hosts(&snapshot)
         );
         let (this, addresses) = (self.node, self.addresses.clone());
         let json = off_core(move || {
@@ -50,7 +52,7 @@ impl AdminPage {
                 &snapshot,
                 &answers,
                 (&survey, bucket, fallback_problem(&io.decode().0)),
-                &other_clusters,
+                (&other_clusters, &hosts),
                 &addresses,
                 is_brief,
             )
@@ -77,7 +79,7 @@ fn render(
     snapshot: &Snapshot,
     answers: &NodeAnswers,
     (survey, bucket, fallback): (&DamageSurvey, Option<ClusterProblem>, Option<ClusterProblem>),
-    other_clusters: &[OtherCluster],
+    (other_clusters, critical_hosts): (&[OtherCluster], &[Vec<NodeId>]),
     addresses: &AddressFlags,
     is_brief: bool,
 ) -> String {
@@ -98,6 +100,10 @@ fn render(
     problems.extend(facts.rack_problem(&outages));
     problems.extend(fallback);
     let outages = outages.iter().map(|it| json!({"without": it.without.to_string(), "stops": it.effect()}));
+    let of_hosts = critical_hosts.iter().map(|nodes| {
+        let without = format!("the host of {}", named(nodes));
+        json!({"without": without, "stops": "everything: the voters lose their majority"})
+    });
     for figures in nodes.iter_mut().flat_map(|node| &mut node.figures).filter(|_| is_brief) {
         (figures.cores, figures.streams) = (vec![summed(&figures.cores)], Vec::new());
     }
@@ -114,7 +120,7 @@ fn render(
             "comparing": survey.total(|node| node.comparing),
         },
         "problems": problems,
-        "outages": Vec::from_iter(outages),
+        "outages": Vec::from_iter(of_hosts.chain(outages)),
         "nodes": nodes,
         "flags": addresses,
     });

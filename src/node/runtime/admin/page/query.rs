@@ -58,6 +58,8 @@ pub enum PageQuery {
     Stalls,
     /// Requests the `ServiceDetails` of each replica of a service, by partition.
     ServiceDetails,
+    /// Requests an `Option<String>` with the boot id of the node's kernel.
+    BootId,
 }
 
 /// The longest of a shard's recent stalls.
