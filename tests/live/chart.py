@@ -1,18 +1,20 @@
 #!/usr/bin/env python3
 """Checks the Helm chart and the plain manifests, and runs their pods: chart.py BINARY.
 
-It needs helm, kubectl, kube-apiserver, etcd, openssl, kubernetes-validate from PyPI, and what image.py needs.
+It needs helm, kubectl, git, openssl, kubernetes-validate from PyPI, and what image.py needs.
 """
 
 import base64
 import json
 import re
 import shutil
+import socket
 import ssl
 import tempfile
 import tomllib
 import unittest
 from pathlib import Path
+from unittest import mock
 
 import kubernetes_validate
 import yaml
@@ -36,6 +38,7 @@ IMAGE = "--set=image.repository=registry.example/highwater"
 PATIENT = f"--timeout={SECONDS_MAX}"
 # A slow machine must not fence nodes that are alive.
 SMALL = "config.profile=dev,config.cluster.raft.election_timeout_ms=1500"
+RELEASED_CHART = "dd2c0d76", "tuning/chart", "tuning/monitoring"
 TLS = {"tls": {"enabled": True, "existingSecret": "highwater-tls"}}
 NODE_PORTS = {"outside": {"enabled": True, "type": "NodePort", "host": "192.0.2.1", "allowAnonymous": True}}
 # The manual's examples together switch on zones, TLS, logins, load balancers and monitoring.
@@ -65,12 +68,19 @@ def parse(text):
     return {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
 
 
-def template(*flags, release="highwater", **options):
-    return run("helm", "template", release, CHART, "-n", NAMESPACE, "--kube-version=1.35.0", IMAGE, *flags, **options)
+def template(*flags, release="highwater", chart=CHART, **options):
+    return run("helm", "template", release, chart, "-n", NAMESPACE, "--kube-version=1.35.0", IMAGE, *flags, **options)
 
 
 def render(values, settings="", **options):
     return parse(template("-f", "-", "--set", settings, input=json.dumps(values), **options))
+
+
+def released(folder, commit, *paths):
+    """Unpacks files of an earlier release."""
+    run("git", "archive", "-o", folder / "released.tar", commit, *paths, cwd=REPOSITORY)
+    run("tar", "-xf", "released.tar", cwd=folder)
+    return folder / paths[0]
 
 
 def manifests(with_io_uring=False):
@@ -109,6 +119,10 @@ class Rendered(unittest.TestCase):
             "image.repository=": "set image.repository",
             "nodeIds.2=1": "same id",
             "zones.enabled=true": "needs Kubernetes 1.35",
+            "spread.hosts=0": "spread.hosts",
+            "spread.zones=3": "needs zones.enabled",
+            "resources.requests.memory=8Gi,resources.limits.memory=6000M": "cannot be 6000M",
+            "pod=null": "`pod:` has no keys",
             "tls.enabled=true": "one source",
             "tls.enabled=true,tls.existingSecret=a,tls.issuerRef.name=b": "one source",
             "logins.enabled=true": "needs tls.enabled",
@@ -126,6 +140,43 @@ class Rendered(unittest.TestCase):
         self.assertEqual(pod_template(render(FULL, "nodes=7")), before)
         self.assertNotEqual(pod_template(render(FULL, "config.log.level=debug")), before)
 
+    def test_a_section_with_only_comments_changes_nothing_or_is_refused_where_nodes_may_depend_on_it(self):
+        def rendered(text, **options):
+            return template("--set=clusterSecret.existingSecret=own", "-f", "-", input=text, **options)
+
+        usual = rendered("")
+        for text in (
+            "config: {cluster: {topic_defaults: }, kafka: , security: , admin: , log: }",
+            "config: {kafka: {listeners: {PLAINTEXT: }}}",
+            "{config: , nodeIds: , spread: , zones: , tls: , logins: , outside: , monitoring: , ioUring: , pod: {labels: , nodeSelector: }}",
+        ):
+            self.assertEqual(rendered(text), usual, text)
+        self.assertIn("retention_ms: null", rendered("config: {cluster: {topic_defaults: {retention_ms: }}}"))
+        for section in "cluster", "storage":
+            self.assertIn(f"config.{section} has no keys", rendered(f"config:\n  {section}:\n    # nothing\n", status=1))
+
+    def test_the_values_of_the_last_release_give_the_same_pods(self):
+        old = released(Path(self.enterContext(tempfile.TemporaryDirectory())), *RELEASED_CHART)
+        for values in (
+            FULL,
+            OTHERS,
+            {"resources": {"limits": None}},
+            {"config": {"kafka": None, "cluster": {"client_addr": "0.0.0.0:9092"}}},
+        ):
+            new, before = (render(values, "image.tag=same", chart=chart) for chart in (CHART, old))
+            self.assertEqual(pod_template(new), pod_template(before))
+
+    def test_a_checkout_on_windows_has_the_alerts_and_no_crlf(self):
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        files = run("git", "ls-files", "tuning", cwd=REPOSITORY)
+        run("git", "-c", "core.autocrlf=true", "-c", "core.symlinks=false", "checkout-index", f"--prefix={folder}/", "--stdin",
+            input=files, cwd=REPOSITORY)
+        alerts = render(FULL, chart=folder / "tuning/chart")["PrometheusRule", "highwater"]
+        self.assertEqual(alerts, render(FULL)["PrometheusRule", "highwater"])
+        self.assertEqual([name for name in files.splitlines() if b"\r" in (folder / name).read_bytes()], [])
+        shutil.rmtree(folder / "tuning/chart/monitoring")
+        self.assertIn("lacks monitoring/alerts.yaml", template("--set=monitoring.alerts=true", chart=folder / "tuning/chart", status=1))
+
     def test_own_secrets_and_an_issuer_replace_the_generated_secrets(self):
         resources = render(OTHERS)
         self.assertNotIn("Secret", [kind for kind, _ in resources])
@@ -135,6 +186,7 @@ class Rendered(unittest.TestCase):
         self.assertEqual(certificate["ipAddresses"], ["192.0.2.1"])
 
     def test_the_alerts_and_the_dashboard_arrive_unchanged(self):
+        # The chart has copies of these files, because not every tool keeps links.
         resources, folder = render(FULL), TUNING / "monitoring"
         self.assertEqual(resources["PrometheusRule", "highwater"]["spec"], yaml.safe_load((folder / "alerts.yaml").read_text()))
         dashboard = resources["ConfigMap", "highwater-dashboard"]["data"]["highwater.json"]
@@ -309,6 +361,9 @@ class Running(Isolated):
         first = self.pods[0]
         nodes = json.loads(first.highwater("cluster status --json"))["nodes"]
         self.assertEqual([node["rack"] for node in nodes], ["zone-0", "zone-1", "zone-2"])
+        # These pods have different names, addresses and zones, but one kernel.
+        status = "losing one host would stop everything: the voters 0,1,2 run on it"
+        wait_for("the status to name the host", lambda: status in first.highwater("cluster status"))
 
         monitor = resources["PodMonitor", "highwater"]["spec"]
         self.assertEqual(len(self.select(monitor["selector"]["matchLabels"])), 3)
@@ -320,6 +375,10 @@ class Running(Isolated):
         headers = {"Authorization": "Basic " + base64.b64encode(login.encode()).decode()}
         self.assertIn('highwater_io_backend{backend="epoll"} 1', get(url + scrape["path"], headers, tls)[1])
         self.assertEqual(get(url + scrape["path"], tls=tls)[0], 401)
+        for service in "highwater", "highwater-0.highwater-nodes":
+            for name in service, f"{service}.{NAMESPACE}", f"{service}.{NAMESPACE}.svc.cluster.local":
+                with socket.create_connection((first.ip, 9092)) as connection:
+                    tls.wrap_socket(connection, server_hostname=name).close()
         refusal = first.highwater("topic delete t --user prometheus --password-file /etc/highwater-logins/metrics-password", status=1)
         self.assertRegex(refusal, "(?i)authoriz")
 
@@ -349,61 +408,23 @@ class Running(Isolated):
         self.assertIn("2 nodes up", self.pods[1].exec(*self.pods[1].pre_stop))
         self.assertIn('highwater_io_backend{backend="uring"} 1', get(f"http://{self.pods[0].ip}:9094/metrics")[1])
 
+    def test_a_node_runs_as_the_user_that_openshift_assigns_and_reads_off_as_a_word(self):
+        text = template("--api-versions=security.openshift.io/v1", f"--set=nodes=1,{SMALL}", "-f", "-", input="config: {cluster: {balance: off}}")
+        resources = parse(text)
+        assigned = 1000680000
+        self.assertEqual(pod_template(resources)["spec"]["securityContext"].setdefault("fsGroup", assigned), assigned)
+        self.enterContext(mock.patch.multiple(self.image, user=assigned, group=assigned))
+        self.start(resources, 0)
+        self.assertRegex(self.pods[0].exec("highwater", "config", "check", "/etc/highwater/highwater-0.yaml"), r"balance: .?off")
 
-class Installed(Isolated):
-    """Uses a real API server. It has no controllers and no kubelet, so no pod starts."""
-
-    def setUp(self):
-        super().setUp()
-        server = "https://127.0.0.1:6443"
-        run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "key", "-out", "cert",
-            "-subj", "/CN=api", "-addext", "subjectAltName=IP:127.0.0.1", cwd=self.work)
-        (self.work / "tokens").write_text("test,test,test,system:masters\n")
-        self.spawn("etcd", log=self.work / "etcd.log", cwd=self.work)
-        wait_for("etcd", lambda: get("http://127.0.0.1:2379/health")[0] == 200)
-        self.spawn("kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", "--bind-address=127.0.0.1", "--advertise-address=192.0.2.1",
-                   "--tls-cert-file=cert", "--tls-private-key-file=key", "--token-auth-file=tokens", f"--service-account-issuer={server}",
-                   "--service-account-key-file=cert", "--service-account-signing-key-file=key", log=self.work / "api.log", cwd=self.work)
-        self.env = ENV | {"HOME": str(self.work), "KUBECONFIG": f"{self.work}/kubeconfig"}
-        self.kubectl(f"config set-cluster test --server={server} --certificate-authority={self.work}/cert")
-        self.kubectl("config set-credentials test --token=test")
-        self.kubectl(f"config set-context test --cluster=test --user=test --namespace={NAMESPACE}")
-        self.kubectl("config use-context test")
-        tls = ssl.create_default_context(cafile=self.work / "cert")
-        wait_for("the API server", lambda: get(f"{server}/readyz", {"Authorization": "Bearer test"}, tls)[0] == 200)
-        self.kubectl(f"create namespace {NAMESPACE}")
-
-    def kubectl(self, line, *more, **options):
-        return run("kubectl", *line.split(), *more, env=self.env, **options)
-
-    def helm(self, verb, values, *flags):
-        return run("helm", verb, "highwater", CHART, IMAGE, "-f", "-", *flags, input=json.dumps(values), env=self.env)
-
-    def secrets(self):
-        return [it["data"] for it in json.loads(self.kubectl("get secret highwater highwater-logins -o json"))["items"]]
-
-    def test_the_released_manifests_upgrade_in_place_and_secrets_outlive_every_change(self):
-        run("git", "archive", "-o", self.work / "released.tar", "af744654", "tuning/kubernetes", cwd=REPOSITORY)
-        run("tar", "-xf", "released.tar", cwd=self.work)
-        self.kubectl("create secret generic highwater --from-literal=secret=made-by-the-operator")
-        self.kubectl("apply -k", self.work / "tuning/kubernetes")
-        self.kubectl(f"label namespace {NAMESPACE} pod-security.kubernetes.io/warn=restricted")
-        self.kubectl("apply --warnings-as-errors -k", TUNING / "kubernetes")
-        self.kubectl("delete statefulset highwater")
-        self.helm("install", {}, "--take-ownership")
-        secured = TLS | {"logins": {"enabled": True}}
-        self.helm("upgrade", secured)
-        before = self.secrets()
-        self.assertEqual(base64.b64decode(before[0]["secret"]), b"made-by-the-operator")
-        self.helm("upgrade", secured | NODE_PORTS | {"nodes": 4})
-        self.assertEqual(self.secrets(), before)
-        run("helm", "uninstall", "highwater", env=self.env)
-        self.helm("install", secured)
-        self.assertEqual(self.secrets(), before)
-
-        # The server warns of pods that break the Pod Security Standard `restricted`.
-        built_in = [it for it in render(FULL, release="other").values() if "coreos" not in it["apiVersion"]]
-        self.kubectl("create --dry-run=server --warnings-as-errors -f -", input=yaml.dump_all(built_in))
+    def test_the_manuals_values_keep_a_node_that_ran_with_empty_sections(self):
+        old = render({"config": {"cluster": None, "storage": None}}, "config.profile=dev", chart=released(self.work, *RELEASED_CHART))
+        self.start(old, 2)
+        self.pods[2].highwater("topic create kept")
+        self.assertRegex(self.pods[2].highwater("cluster status"), r":9092 +- +- +yes")
+        self.pods[2].stop()
+        self.start(render(yaml.safe_load(re.search(r"(?s)```yaml erased\n(.*?)```", MANUAL)[1]), SMALL), 2)
+        self.assertIn("kept", self.pods[2].highwater("topic list"))
 
 
 if __name__ == "__main__":

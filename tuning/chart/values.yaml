@@ -14,7 +14,7 @@ nodes: 3
 # A node's id is its pod's number, unless it has another here: {"3": 13}.
 nodeIds: {}
 
-# A node sizes its shards and its memory by the limits.
+# A node sizes its shards and its memory by the limits. These defaults rise to a request that is higher.
 resources:
   limits: { cpu: "2", memory: 4Gi }
 
@@ -23,6 +23,13 @@ storage:
   size: 100Gi
   # The default is the cluster's default StorageClass.
   className: ""
+
+# Until there are this many hosts or zones, each gets only one pod, and the other pods stay Pending. On a laptop, set hosts to 1.
+# `auto` is 3 at a first `helm install`, or `nodes` if that is less. Upgrades keep the number. In all other cases it is 1.
+spread:
+  hosts: auto
+  # With zones.enabled.
+  zones: auto
 
 zones:
   # Spreads the pods over zones, and makes each pod's zone its rack. Needs Kubernetes 1.35.
@@ -39,6 +46,9 @@ tls:
   existingSecret: ""
   # or an issuer of cert-manager that fills in ca.crt, such as {name: my-ca, kind: ClusterIssuer}.
   issuerRef: {}
+  # With an issuer: also asks for the Services' short and fully qualified names. `auto` is true, but leaves an older Certificate as it is.
+  allNames: auto
+  clusterDomain: cluster.local
 
 # SASL and ACLs, with the superuser `admin`. Needs TLS.
 logins:
@@ -95,6 +105,7 @@ pod:
   serviceAccountName: ""
   securityContext:
     runAsNonRoot: true
+    # OpenShift assigns a group, so there this default is left out, unless you set runAsUser.
     fsGroup: 10001
     fsGroupChangePolicy: OnRootMismatch
   env: []
@@ -103,3 +114,6 @@ pod:
 
 # How long a stopping pod waits for all replicas to be in sync.
 stopWaitSeconds: 300
+
+# An upgrade that changes the pods is refused while one is down. This lets one revision of the release through; the refusal has its number.
+repairRevision: 0

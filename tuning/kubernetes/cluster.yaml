@@ -55,6 +55,8 @@ spec:
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
+          # Uncomment this for a new cluster, or its pods share a host for as long as there is only one.
+          #minDomains: 3
           whenUnsatisfiable: DoNotSchedule
           nodeTaintsPolicy: Honor
           labelSelector:

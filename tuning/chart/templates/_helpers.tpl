@@ -57,7 +57,7 @@ imagePullSecrets:
   - name: {{ quote . }}
   {{- end }}
 {{- end }}
-nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.pod.nodeSelector | toJson }}
+nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.pod.nodeSelector | default dict) | toJson }}
 {{- range $key, $value := pick .Values.pod "tolerations" "priorityClassName" "serviceAccountName" }}
 {{- if $value }}
 {{ $key }}: {{ toJson $value }}
@@ -73,4 +73,9 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* Takes a list of the root and a path in the chart. Helm itself reads a missing file as empty. */}}
+{{- define "highwater.file" -}}
+{{ (first .).Files.Get (last .) | trim | required (printf "this copy of the chart lacks %s" (last .)) }}
 {{- end }}

@@ -1,4 +1,5 @@
-{{- if and .Values.tls.enabled .Values.tls.issuerRef.name }}
+{{- include "highwater.prepare" . }}
+{{- if and .Values.tls.enabled (.Values.tls.issuerRef).name }}
 {{- $outside := .Values.outside }}
 {{- $hosts := list }}
 {{- if $outside.enabled }}
@@ -18,6 +19,19 @@ spec:
   dnsNames:
     - {{ include "highwater.bootstrapHost" . }}
     - "*.{{ include "highwater.podDomain" . }}"
+    {{- if include "highwater.hasAllNames" . }}
+    {{- $name := include "highwater.name" . }}
+    {{- $domain := .Values.tls.clusterDomain | default "cluster.local" }}
+    {{- /* Clients bootstrap from the Service or from pods. They refuse a wildcard that has only one label after it. */}}
+    - {{ $name }}
+    {{- range list $name (print "*." $name "-nodes") }}
+    - "{{ . }}.{{ $.Release.Namespace }}"
+    - "{{ . }}.{{ $.Release.Namespace }}.svc.{{ $domain }}"
+    {{- end }}
+    {{- range until (min .Values.nodes 3 | int) }}
+    - {{ $name }}-{{ . }}.{{ $name }}-nodes
+    {{- end }}
+    {{- end }}
   {{- if and $hosts (regexMatch "^([0-9.]|[{]n[}])+$" $outside.host) }}
   ipAddresses:
   {{- end }}

@@ -1,3 +1,4 @@
+{{- include "highwater.prepare" . }}
 {{- /* Rules that span several values. values.schema.json checks each value alone. */}}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,49}$" (include "highwater.name" .)) }}
   {{- fail "the release's name must fit the names of Services: begin with a letter, and use up to 40 characters and no dots" }}
@@ -14,13 +15,16 @@
   {{- if ne (len $ids) (len (uniq $ids)) }}
     {{- fail "nodeIds gives two pods the same id" }}
   {{- end }}
-  {{- if and .tls.enabled (eq (empty .tls.existingSecret) (empty .tls.issuerRef.name)) }}
+  {{- if and .tls.enabled (eq (empty .tls.existingSecret) (empty (.tls.issuerRef).name)) }}
     {{- fail "tls.enabled needs one source for the certificate: tls.existingSecret or tls.issuerRef.name" }}
+  {{- end }}
+  {{- if and (not .zones.enabled) (gt (int .spread.zones) 1) }}
+    {{- fail "spread.zones needs zones.enabled" }}
   {{- end }}
   {{- if and .logins.enabled (not .tls.enabled) }}
     {{- fail "logins.enabled needs tls.enabled, because the admin port takes passwords only over TLS" }}
   {{- end }}
-  {{- if not (kindIs "slice" (dig "security" "superusers" list .config)) }}
+  {{- if not (kindIs "slice" (dig "superusers" list (.config.security | default dict))) }}
     {{- fail "config.security.superusers must be a list" }}
   {{- end }}
   {{- if .outside.enabled }}
@@ -34,5 +38,14 @@
     {{- if not (or .logins.enabled .outside.allowAnonymous) }}
       {{- fail "outside.enabled would let anybody read and delete everything: set logins.enabled, or outside.allowAnonymous" }}
     {{- end }}
+  {{- end }}
+{{- end }}
+{{- with .Found.config }}
+  {{- $wasCluster := eq (toString (.cluster).mode) "cluster" }}
+  {{- $isCluster := eq (toString ((include "highwater.config" (list $ 0) | fromYaml).cluster).mode) "cluster" }}
+  {{- if and (not $wasCluster) $isCluster (gt $.Found.nodes 1) }}
+    {{- fail "each pod is a cluster of its own, and these cannot be merged: see \"Empty sections\" in docs/kubernetes.md" }}
+  {{- else if and (not $isCluster) (gt (int $.Values.nodes) $.Found.nodes) }}
+    {{- fail "each added pod would be another cluster of its own: see \"Empty sections\" in docs/kubernetes.md" }}
   {{- end }}
 {{- end }}

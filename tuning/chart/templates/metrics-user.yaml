@@ -1,3 +1,4 @@
+{{- include "highwater.prepare" . }}
 {{- if and .Values.monitoring.podMonitor .Values.logins.enabled -}}
 # Creates the user that may read only /metrics, so that Prometheus does not hold a superuser's password.
 apiVersion: batch/v1
@@ -12,7 +13,7 @@ spec:
     spec:
       {{- include "highwater.pod" . | nindent 6 }}
       restartPolicy: Never
-      securityContext: {{ toJson .Values.pod.securityContext }}
+      securityContext: {{ include "highwater.securityContext" . }}
       containers:
         - name: create
           {{- include "highwater.container" . | nindent 10 }}
@@ -33,5 +34,5 @@ spec:
             - { name: logins, mountPath: /etc/highwater-logins, readOnly: true }
       volumes:
         - { name: tls, secret: { secretName: {{ include "highwater.tlsSecret" . }}, items: [{ key: ca.crt, path: ca.crt }] } }
-        - { name: logins, secret: { secretName: {{ include "highwater.loginsSecret" . }}, defaultMode: 0440 } }
+        - { name: logins, secret: { secretName: {{ include "highwater.loginsSecret" . }}, defaultMode: {{ include "highwater.secretMode" . }} } }
 {{- end }}

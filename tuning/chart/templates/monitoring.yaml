@@ -1,3 +1,4 @@
+{{- include "highwater.prepare" . }}
 {{- $monitoring := .Values.monitoring }}
 {{- if $monitoring.podMonitor }}
 ---
@@ -28,15 +29,15 @@ kind: PrometheusRule
 {{ include "highwater.metadata" (list . "") }}
     {{- with $monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  {{- .Files.Get "monitoring/alerts.yaml" | trim | nindent 2 }}
+  {{- include "highwater.file" (list . "monitoring/alerts.yaml") | nindent 2 }}
 {{- end }}
 {{- if $monitoring.dashboard }}
 ---
 apiVersion: v1
 kind: ConfigMap
 {{ include "highwater.metadata" (list . "-dashboard") }}
-    {{- merge dict $monitoring.labels (dict "grafana_dashboard" "1") | toYaml | nindent 4 }}
+    {{- merge dict ($monitoring.labels | default dict) (dict "grafana_dashboard" "1") | toYaml | nindent 4 }}
 data:
   highwater.json: |
-    {{- .Files.Get "monitoring/dashboard.json" | trim | nindent 4 }}
+    {{- include "highwater.file" (list . "monitoring/dashboard.json") | nindent 4 }}
 {{- end }}

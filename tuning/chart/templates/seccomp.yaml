@@ -1,3 +1,4 @@
+{{- include "highwater.prepare" . }}
 {{- if and .Values.ioUring.enabled .Values.ioUring.installProfile -}}
 # Copies the seccomp profile from the image to each host. It is the only part that needs root and a host path.
 apiVersion: apps/v1

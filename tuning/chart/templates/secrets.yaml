@@ -1,3 +1,4 @@
+{{- include "highwater.prepare" . }}
 {{- /* What a Secret already holds wins over what is generated here. Like the volumes, the Secrets outlive the release. */}}
 {{- $name := include "highwater.name" . }}
 {{- $secrets := dict }}

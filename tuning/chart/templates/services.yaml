@@ -1,3 +1,4 @@
+{{- include "highwater.prepare" . -}}
 # Gives each node a name. Nodes must find each other before they are ready.
 apiVersion: v1
 kind: Service
