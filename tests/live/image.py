@@ -3,7 +3,17 @@
 
 import json
 
-from containers import PROFILE, SECONDS_MAX, Container, Isolated, get, kcat, main, run, wait_for
+from containers import (
+    PROFILE,
+    SECONDS_MAX,
+    Container,
+    Isolated,
+    get,
+    kcat,
+    main,
+    run,
+    wait_for,
+)
 
 # Docker names a container's host after the container's id.
 ID = "4f2a91c07be3"
