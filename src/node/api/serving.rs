@@ -21,7 +21,7 @@ use super::protocol::{ProtocolContext, ProtocolFront};
 use super::resident::{self, AnyResidentQueues, Resident};
 use super::service::{self, Service};
 use super::{Settings, Topic};
-use crate::config::{Config, LoadedConfig, Memory, memory_limit};
+use crate::config::{Config, LoadedConfig, Memory, Mode, memory_limit};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{Error, ErrorKind};
 use crate::metadata::collect::Collect as _;
@@ -265,7 +265,8 @@ impl From<Config> for Serving {
 
 impl Serving {
     /// Has the node create a topic that is not there, as soon as the cluster has the nodes for it. Unless `topic` says
-    /// otherwise, it has three replicas and `min.insync.replicas=2` if there are three seeds.
+    /// otherwise, it has three replicas and `min.insync.replicas=2` if there are three seeds. A topic that exists keeps
+    /// its settings, and the node warns of those that differ.
     #[must_use]
     pub fn topic(mut self, topic: Topic) -> Self {
         self.on_cores.topics.push(topic);
@@ -353,6 +354,7 @@ impl OnCores {
                 let kafka = memory.bound(config).kafka;
                 make(ProtocolContext {
                     hosts: Arc::clone(&hosts),
+                    is_standalone: config.cluster.mode == Mode::Standalone,
                     security,
                     resident: waiting.clone(),
                     index,
@@ -411,6 +413,8 @@ impl OnCores {
                 (topic.clone(), config.cluster.clone(), node.ready.clone(), Arc::clone(env));
             async move {
                 ready.wait_for(|ready| *ready).await.ok()?;
+                let topic = topic.within(env.defaults.batch_bytes_limit);
+                topic.warn_if_different(&env.image());
                 Some((service::replicated(topic, &cluster, &env.image()), env))
             }
         };

@@ -2,7 +2,7 @@
 
 use std::net::TcpStream;
 
-use highwater::api::KeyFilter;
+use highwater::api::{KeyFilter, SharedRecord};
 use highwater::{Record, Result, Session};
 
 use super::{Script, Served, receive, send};
@@ -75,4 +75,55 @@ fn a_subscriber_that_is_behind_reads_the_log_and_joins_again() {
     let late = subscribe(&served, "");
     send(&late, "from the start");
     assert_eq!(keys(&late), all[400..]);
+}
+
+#[test]
+fn a_merged_backlog_comes_in_the_order_of_time_also_from_the_log() {
+    let merge = async |session: Session| {
+        let mut subscription = session.subscribe("t").await?;
+        subscription.set_filters(["kept", "end"].map(|prefix| KeyFilter::Prefix(prefix.into())));
+        subscription.merge_by(SharedRecord::timestamp_ms);
+        subscription.seek(&[]);
+        loop {
+            session.send(subscription.next().await?.key().unwrap());
+        }
+    };
+    let served = Served::start("merged", "memory_bytes: 64MiB", Script(merge));
+    let (producer, first_ms) =
+        (served.engine.producer("t").open().unwrap(), highwater::shards::reactor::clock::wall_ms());
+    let all =
+        Vec::from_iter((0..900).map(|at| format!("{}{at}", if at % 4 == 0 { "other" } else { "kept" })));
+    for (at, key) in (0..).zip(all.iter().map(String::as_str).chain(["end"])) {
+        // Long runs in one partition, and then turns.
+        let partition = if at < 600 { at / 150 % 2 } else { at % 3 % 2 };
+        let record =
+            Record::new(&[0; 8 << 10]).key(key).partition(partition).timestamp_ms(first_ms + i64::from(at));
+        producer.enqueue(record).wait().unwrap();
+    }
+    producer.flush().wait().unwrap();
+    assert!(keys(&served.connect()).iter().eq(all.iter().filter(|key| key.starts_with("kept"))));
+}
+
+#[test]
+fn filters_come_and_go_singly_within_the_memory_of_their_core() {
+    let edit = async |session: Session| {
+        let (mut subscription, exact) =
+            (session.subscribe("t").await?, |key: &str| KeyFilter::Exact(key.into()));
+        subscription.set_filters(["twice", "twice", "once", "end"].map(exact));
+        let added =
+            (0..1_000_000).take_while(|at| subscription.add_filter(exact(&at.to_string())).is_ok()).count();
+        ["twice", "once", "unknown"].into_iter().for_each(|key| subscription.remove_filter(&exact(key)));
+        subscription.add_filter(exact("late"))?;
+        session.send(added.to_string().as_bytes());
+        loop {
+            session.send(subscription.next().await?.key().unwrap());
+        }
+    };
+    let served = Served::start("filters", "memory_bytes: 64MiB", Script(edit));
+    let client = served.connect();
+    let added: usize = receive(&client).unwrap().parse().unwrap();
+    assert!((1000..100_000).contains(&added), "{added}");
+    let all = ["once", &added.to_string(), "twice", "late", &(added - 1).to_string()].map(String::from);
+    publish(&served, &all, b"");
+    assert_eq!(keys(&client), all[2..]);
 }

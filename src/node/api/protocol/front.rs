@@ -185,6 +185,8 @@ impl<P: Protocol> ProtocolFront<P> {
                 context.memory.answers_bytes_max / 2,
                 Arc::clone(&feeds_waker).into(),
             ),
+            label: P::LABEL,
+            close_log: RefCell::default(),
             large_frames: RefCell::default(),
             connections: Cell::new(0),
             unsent_bytes: Cell::new(0),
@@ -238,6 +240,9 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         let admit = |open: usize| (open < limits.connections).then_some(open + 1);
         if context.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, admit).is_err() {
             self.core.count("refused", 1);
+            let why =
+                format!("it is refused, because the protocol has its {} connections", limits.connections);
+            self.core.log(cx.now, peer, "refused", &why);
             cx.close(CloseReason::TooMany);
             return None;
         }
@@ -272,7 +277,9 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         match running {
             Some(running) if !users.is_empty() => running.session.set_user(&users),
             _ => {
-                *running = None;
+                if let Some(running) = running.take() {
+                    running.session.report("failed", "no mapping rule gives a user for its certificate");
+                }
                 cx.close(CloseReason::Unauthenticated);
             }
         }

@@ -3,6 +3,7 @@
 //! Each connection's futures are polled by its shard, when a frame arrives or something wakes them. Nothing is polled by
 //! a timer, and a call to a partition of the same core stays on that thread.
 
+mod close_log;
 mod front;
 mod handles;
 mod inbound;
@@ -14,11 +15,13 @@ mod wakes;
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use highwater_shards::shard::ShardMemory;
+use highwater_shards::time::Instant;
 
 pub(super) use self::front::ProtocolFront;
 pub use self::session::Session;
@@ -114,6 +117,7 @@ impl ProtocolLimits {
 /// What all cores of one protocol share.
 pub(super) struct ProtocolContext {
     pub hosts: Arc<HostsShared>,
+    pub is_standalone: bool,
     pub security: SecurityConfig,
     pub resident: Option<AnyResidentQueues>,
     /// The protocol's position among those of the node.
@@ -139,6 +143,8 @@ struct ProtocolCoreState {
     /// One handle for each service, so that the calls of all sessions travel together.
     services: RefCell<BTreeMap<String, Box<dyn Any>>>,
     feeds: TopicFeeds,
+    label: &'static str,
+    close_log: RefCell<close_log::CloseLog>,
     large_frames: RefCell<inbound::LargeFrames>,
     connections: Cell<u64>,
     unsent_bytes: Cell<usize>,
@@ -148,5 +154,17 @@ struct ProtocolCoreState {
 impl ProtocolCoreState {
     fn count(&self, event: &'static str, amount: usize) {
         *self.events.borrow_mut().entry(event).or_default() += amount as u64;
+    }
+
+    /// Logs why a client is turned away, so that an operator learns why a device cannot connect.
+    fn log(&self, now: Instant, peer: SocketAddr, event: &'static str, why: &str) {
+        let why = close_log::printable(why);
+        match self.close_log.borrow_mut().note(now, peer.ip(), event, &why) {
+            Some(0) => highwater_base::info!(protocol = self.label, "a client at {peer}: {why}"),
+            Some(unlogged) => {
+                highwater_base::info!(protocol = self.label, unlogged, "a client at {peer}: {why}")
+            }
+            None => highwater_base::debug!(protocol = self.label, "a client at {peer}: {why}"),
+        }
     }
 }

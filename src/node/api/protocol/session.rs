@@ -52,6 +52,8 @@ pub(super) struct SessionState {
     pub logins: RefCell<Vec<(LoginCheck, oneshot::Sender<Verdict>)>>,
     pub keep_alive: Cell<Option<Duration>>,
     is_disconnected: Cell<bool>,
+    /// Whether the last login was refused. The log has that already, if the protocol ends the connection for it.
+    is_login_refused: Cell<bool>,
     /// Whether the task that is being polled waits for a frame that will never come.
     is_starved: Cell<bool>,
     handle: OnceCell<SessionHandle>,
@@ -120,6 +122,7 @@ impl Session {
             logins: RefCell::default(),
             keep_alive: Cell::new(None),
             is_disconnected: Cell::new(false),
+            is_login_refused: Cell::new(false),
             is_starved: Cell::new(false),
             handle: OnceCell::new(),
         };
@@ -234,7 +237,7 @@ impl Session {
             session.shared.is_starved.set(false);
             match task.as_mut().poll(cx) {
                 Poll::Ready(outcome) => Poll::Ready(
-                    outcome.inspect_err(|error| session.report("failed", error)).is_err() || is_main,
+                    outcome.inspect_err(|error| session.report_failure(error)).is_err() || is_main,
                 ),
                 Poll::Pending if session.shared.is_starved.get() => Poll::Ready(false),
                 Poll::Pending => Poll::Pending,
@@ -249,7 +252,30 @@ impl Session {
     /// Counts and logs why the connection ends.
     pub(super) fn report(&self, event: &'static str, why: impl fmt::Display) {
         self.count(event, 1);
-        highwater_base::debug!("the connection of a client at {} is closed: {why}", self.peer());
+        self.log(event, &format!("its connection is closed: {why}"));
+    }
+
+    fn report_failure(&self, error: &Error) {
+        if error.kind() != ErrorKind::Disconnected && !self.shared.is_login_refused.get() {
+            return self.report("failed", error);
+        }
+        self.count("failed", 1);
+        highwater_base::debug!("the connection of a client at {} is closed: {error}", self.peer());
+    }
+
+    fn log(&self, event: &'static str, why: &str) {
+        self.shared.core.log(self.shared.env.now(), self.peer(), event, why);
+    }
+
+    /// Logs that a request is refused while the connection goes on. Like the reasons for which connections end, this
+    /// gets a line at `info`, limited in rate.
+    pub fn log_refusal(&self, why: impl fmt::Display) {
+        self.log("request", &why.to_string());
+    }
+
+    /// Whether the node is no part of a cluster, so that no other node can have a connection of this client.
+    pub fn is_standalone(&self) -> bool {
+        self.shared.core.context.is_standalone
     }
 
     /// Adds to the metric `highwater_protocol_events_total` with this `event`.
@@ -269,14 +295,16 @@ impl Session {
         let check = LoginCheck::Password { user: user.into(), password: password.into() };
         self.shared.logins.borrow_mut().push((check, done));
         self.shared.waker.request_flush();
-        match verdict.await {
+        let outcome = match verdict.await {
             Ok(Verdict::Accepted { user, .. }) => {
                 self.set_user(&[user]);
                 Ok(())
             }
             Ok(Verdict::Rejected(why)) => Err(Error::new(ErrorKind::Denied, why)),
             _ => Err(Error::new(ErrorKind::NotAvailable, "the node cannot check a password now; try again")),
-        }
+        };
+        self.shared.is_login_refused.set(outcome.is_err());
+        outcome.inspect_err(|why| self.log("login", &format!("its login as {user:?} is refused: {why}")))
     }
 
     pub(super) fn set_user(&self, spellings: &[String]) {

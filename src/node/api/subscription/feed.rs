@@ -1,7 +1,7 @@
-//! The subscribers of one core, by topic, and which records each has yet to take.
+//! The subscribers of one core, by topic, and the reads that they share.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Range;
 use std::rc::{Rc, Weak};
@@ -13,6 +13,7 @@ use highwater_shards::ids::{Map, TopicId};
 use super::cache::{RecordSpan, SpanCache, SpanMatch};
 use super::catch_up::{CatchUpRead, CatchUpReader, WantedOffset};
 use super::keys::KeyIndex;
+use super::subscriber::{FeedSubscriber, RecordLookup};
 use super::tail::{TailEvent, TailReaders, TailShare};
 use super::{KeyFilter, SharedRecord, SubscriberOutput, Subscription};
 use crate::api::Records;
@@ -41,7 +42,21 @@ impl SpanCaches {
     }
 }
 
+/// What the filters of a core's subscribers take.
+struct FilterMemory {
+    bytes: Cell<usize>,
+    bytes_max: usize,
+}
+
+impl FilterMemory {
+    fn exchange(&self, old: &[KeyFilter], new: &[KeyFilter]) {
+        let [old, new] = [old, new].map(|filters| filters.iter().map(KeyFilter::bytes).sum::<usize>());
+        self.bytes.update(|bytes| bytes + new - old);
+    }
+}
+
 pub(in crate::api) struct TopicFeeds {
+    filter_memory: Rc<FilterMemory>,
     tails: Arc<TailReaders>,
     caches: Rc<RefCell<SpanCaches>>,
     by_topic: RefCell<BTreeMap<TopicId, Weak<RefCell<TopicFeed>>>>,
@@ -53,7 +68,8 @@ impl TopicFeeds {
     pub fn new(tails: &Arc<TailReaders>, bytes_max: usize, waker: Waker) -> Self {
         let cache = || SpanCache::new(CACHE_BYTES_MAX.min(bytes_max / 2));
         let caches = Rc::new(RefCell::new(SpanCaches { recent: cache(), older: cache() }));
-        Self { tails: Arc::clone(tails), caches, by_topic: RefCell::default(), waker }
+        let filter_memory = Rc::new(FilterMemory { bytes: Cell::new(0), bytes_max: bytes_max / 2 });
+        Self { filter_memory, tails: Arc::clone(tails), caches, by_topic: RefCell::default(), waker }
     }
 
     pub async fn subscribe(
@@ -81,6 +97,7 @@ impl TopicFeeds {
             tail: self.tails.join(env, topic),
             catch_up: CatchUpReader::new(env, topic),
             caches: Rc::clone(&self.caches),
+            filter_memory: Rc::clone(&self.filter_memory),
             ends: Vec::new(),
             index: KeyIndex::default(),
             subscribers: Map::default(),
@@ -103,73 +120,12 @@ impl TopicFeeds {
     }
 }
 
-/// The last record that a subscriber has asked the log for. It is being read while there is no error.
-struct RecordLookup {
-    partition: u32,
-    offset: u64,
-    error: Option<Error>,
-}
-
-#[derive(Default)]
-struct FeedSubscriber {
-    filters: Vec<KeyFilter>,
-    /// For each partition, the offsets that hold all its records for this subscriber up to the feed's end. It wants
-    /// nothing before their start, also if they are empty.
-    unread: Vec<Range<u64>>,
-    /// The partitions with unread offsets, in the order of their turns.
-    due: VecDeque<u32>,
-    /// The partitions of which it waits for a read of the log.
-    awaited: Vec<u32>,
-    lookup: Option<RecordLookup>,
-    /// The losses of which it has yet to hear, by partition.
-    truncations: BTreeMap<u32, Error>,
-    waker: Option<Waker>,
-    error: Option<Error>,
-}
-
-impl FeedSubscriber {
-    fn add_unread(&mut self, partition: u32, offsets: Range<u64>) {
-        let index = partition as usize;
-        self.unread.resize(self.unread.len().max(index + 1), 0..0);
-        let unread = &mut self.unread[index];
-        if Range::is_empty(unread) && unread.start < offsets.end {
-            unread.start = unread.start.max(offsets.start);
-            self.due.push_back(partition);
-        }
-        unread.end = unread.end.max(offsets.end);
-        self.wake();
-    }
-
-    fn wake(&mut self) {
-        self.waker.take().into_iter().for_each(Waker::wake);
-    }
-
-    fn wait<T>(&mut self, cx: &Context<'_>) -> Poll<Result<T>> {
-        if let Some(error) = &self.error {
-            return Poll::Ready(Err(error.clone()));
-        }
-        self.waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
-        Poll::Pending
-    }
-
-    fn on_truncated(&mut self, partition: u32, end: u64, error: Error) {
-        if let Some(unread) = self.unread.get_mut(partition as usize) {
-            *unread = unread.start.min(end)..unread.end.min(end);
-            if Range::is_empty(unread) {
-                self.due.retain(|due| *due != partition);
-            }
-        }
-        self.awaited.retain(|awaited| *awaited != partition);
-        self.truncations.insert(partition, error);
-        self.wake();
-    }
-}
-
 pub(super) struct TopicFeed {
     topic: TopicId,
     tail: TailShare,
     catch_up: CatchUpReader,
     caches: Rc<RefCell<SpanCaches>>,
+    filter_memory: Rc<FilterMemory>,
     /// How far the tail has come in each partition. Empty until it has begun.
     pub ends: Vec<u64>,
     index: KeyIndex,
@@ -189,6 +145,7 @@ impl TopicFeed {
     pub fn remove(&mut self, id: u64) {
         let subscriber = self.subscribers.remove(&id).expect(KNOWN);
         subscriber.filters.iter().for_each(|filter| self.index.remove(filter, id));
+        self.filter_memory.exchange(&subscriber.filters, &[]);
         for partition in subscriber.awaited.into_iter().chain(subscriber.lookup.map(|of| of.partition)) {
             self.catch_up.forget(partition, |wanted| wanted.subscriber == id);
         }
@@ -287,8 +244,38 @@ impl TopicFeed {
         let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);
         subscriber.filters.iter().for_each(|filter| self.index.remove(filter, id));
         filters.iter().for_each(|filter| self.index.insert(filter, id));
+        self.filter_memory.exchange(&subscriber.filters, &filters);
         subscriber.filters = filters;
         self.seek(id, &self.positions(id));
+    }
+
+    pub fn add_filter(&mut self, id: u64, filter: KeyFilter) -> Result<()> {
+        let FilterMemory { bytes, bytes_max } = &*self.filter_memory;
+        if bytes.get() + filter.bytes() > *bytes_max {
+            let why = format!(
+                "the filters of this core's subscribers take their {bytes_max} bytes; raise memory_bytes"
+            );
+            return Err(Error::new(ErrorKind::Overloaded, why));
+        }
+        bytes.update(|bytes| bytes + filter.bytes());
+        self.index.insert(&filter, id);
+        self.subscribers.get_mut(&id).expect(KNOWN).filters.push(filter);
+        self.seek(id, &self.positions(id));
+        Ok(())
+    }
+
+    pub fn remove_filter(&mut self, id: u64, filter: &KeyFilter) {
+        let filters = &mut self.subscribers.get_mut(&id).expect(KNOWN).filters;
+        let Some(at) = filters.iter().position(|known| known == filter) else { return };
+        self.filter_memory.exchange(&[filters.swap_remove(at)], &[]);
+        if !filters[at..].contains(filter) {
+            self.index.remove(filter, id);
+        }
+    }
+
+    pub fn merge_by(&mut self, id: u64, rank: fn(&SharedRecord) -> i64) {
+        let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);
+        (subscriber.rank, subscriber.heads) = (Some(rank), Vec::new());
     }
 
     pub fn positions(&self, id: u64) -> Vec<u64> {
@@ -304,45 +291,29 @@ impl TopicFeed {
         let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);
         subscriber.unread = positions.iter().map(|position| *position..0).collect();
         subscriber.due.clear();
+        subscriber.heads.clear();
         (0..).zip(&self.ends).for_each(|(partition, end)| subscriber.add_unread(partition, 0..*end));
     }
 
     pub fn poll_next(&mut self, id: u64, cx: &Context<'_>) -> Poll<Result<SharedRecord>> {
-        let (subscriber, mut caches) =
-            (self.subscribers.get_mut(&id).expect(KNOWN), self.caches.borrow_mut());
-        if let Some((_, truncation)) = subscriber.truncations.pop_first() {
-            return Poll::Ready(Err(truncation));
-        }
-        let mut misses = 0;
-        while misses < subscriber.due.len() {
-            let partition = subscriber.due[0];
-            let unread = &mut subscriber.unread[partition as usize];
-            let matches = |key: &[u8]| subscriber.filters.iter().any(|filter| filter.matches(key));
-            let Some(SpanMatch { record, span_end }) = caches.find((self.topic, partition), unread, &matches)
-            else {
-                if subscriber.error.is_none() && !subscriber.awaited.contains(&partition) {
-                    subscriber.awaited.push(partition);
-                    self.catch_up.want(
-                        partition,
-                        WantedOffset { offset: unread.start, subscriber: id, is_lookup: false },
-                    );
-                }
-                subscriber.due.rotate_left(1);
-                misses += 1;
-                continue;
-            };
-            unread.start = record.as_ref().map_or(span_end.min(unread.end), |record| record.offset() + 1);
-            if unread.start == unread.end {
-                subscriber.due.pop_front();
-            } else if unread.start == span_end {
-                subscriber.due.rotate_left(1);
-            }
-            if let Some(record) = record {
-                return Poll::Ready(Ok(record));
-            }
-            misses = 0;
-        }
-        subscriber.wait(cx)
+        let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);
+        // Looking at a few filters is cheaper than the index.
+        let has_few = subscriber.filters.len() <= 8;
+        let filters = std::mem::take(&mut subscriber.filters);
+        let matches = |key: &[u8]| match has_few {
+            true => filters.iter().any(|filter| filter.matches(key)),
+            false => self.index.concerns(key, id),
+        };
+        let mut caches = self.caches.borrow_mut();
+        let next = subscriber.poll_next(
+            cx,
+            &mut |partition, offsets| caches.find((self.topic, partition), offsets, &matches),
+            &mut |partition, offset| {
+                self.catch_up.want(partition, WantedOffset { offset, subscriber: id, is_lookup: false })
+            },
+        );
+        subscriber.filters = filters;
+        next
     }
 
     pub fn poll_record(

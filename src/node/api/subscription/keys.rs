@@ -20,6 +20,12 @@ impl KeyFilter {
             Self::Prefix(prefix) => key.starts_with(prefix),
         }
     }
+
+    /// Returns its memory, in a subscriber and in the index.
+    pub(super) fn bytes(&self) -> usize {
+        let (Self::Exact(key) | Self::Prefix(key)) = self;
+        2 * key.len() + 256
+    }
 }
 
 type SubscribersByKey = BTreeMap<Vec<u8>, BTreeSet<u64>>;
@@ -48,6 +54,12 @@ impl KeyIndex {
         if map.get_mut(key).is_some_and(|all| all.remove(&subscriber) && all.is_empty()) {
             map.remove(key);
         }
+    }
+
+    pub fn concerns(&self, key: &[u8], subscriber: u64) -> bool {
+        let mut is_concerned = false;
+        self.matching(key, |all| is_concerned |= all.contains(&subscriber));
+        is_concerned
     }
 
     /// Calls `each` with the subscribers of each filter that matches.

@@ -1,7 +1,7 @@
 //! Many subscribers of one topic, for the price of one consumer.
 //!
 //! A node reads the end of each partition once (`tail`), and passes the records to its cores. There a feed (`feed`) keeps
-//! them for a while (`cache`), and wakes the subscribers whose keys they have (`keys`). A subscriber is only a range of
+//! them for a while (`cache`), and wakes the subscribers whose keys they have (`keys`). A `subscriber` is only a range of
 //! offsets for each partition. If the cache lacks its next record, the feed reads that part of the log (`catch_up`).
 
 mod cache;
@@ -10,6 +10,7 @@ mod feed;
 mod inline_task;
 mod keys;
 mod shared_record;
+mod subscriber;
 mod tail;
 
 use std::cell::RefCell;
@@ -55,6 +56,26 @@ impl Subscription {
     pub fn set_filters(&mut self, filters: impl IntoIterator<Item = KeyFilter>) {
         let filters = filters.into_iter().collect();
         self.feed.borrow_mut().set_filters(self.id, filters);
+    }
+
+    /// Adds one filter, without the cost of setting all anew.
+    ///
+    /// # Errors
+    /// `Overloaded`, when the filters of this core's subscribers have used up their memory.
+    pub fn add_filter(&mut self, filter: KeyFilter) -> Result<()> {
+        self.feed.borrow_mut().add_filter(self.id, filter)
+    }
+
+    /// Removes a filter. One that was added twice has to be removed twice.
+    pub fn remove_filter(&mut self, filter: &KeyFilter) {
+        self.feed.borrow_mut().remove_filter(self.id, filter);
+    }
+
+    /// Merges the partitions' unread records: of the next one in each, the one with the lowest `rank` comes first. With
+    /// [`SharedRecord::timestamp_ms`], a backlog comes in the order of time. Each partition keeps its own order, and one
+    /// whose backlog cannot be read holds up the others.
+    pub fn merge_by(&mut self, rank: fn(&SharedRecord) -> i64) {
+        self.feed.borrow_mut().merge_by(self.id, rank);
     }
 
     /// Returns the next record of any partition. Giving up the wait loses none. While the session has no room, this
