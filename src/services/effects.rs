@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::emit::{EmittedRecord, RECORD_BYTES_MAX, RefusedRecords};
+use crate::emit::{EmittedRecord, RefusedRecords};
 use crate::outbox::ServiceOutbox;
 use crate::pushes::PushChannels;
 use crate::wire::{EmitRefusal, OutboxTarget, RefusedShipment};
@@ -55,8 +55,8 @@ impl StepEffects {
                 .is_none_or(|of| of.channels.is_consistent() && of.refused.is_consistent())
     }
 
-    pub fn emit(&mut self, entry: u64, topic: &str, record: EmittedRecord<'_>) {
-        if record.bytes() > RECORD_BYTES_MAX {
+    pub fn emit(&mut self, entry: u64, topic: &str, record: EmittedRecord<'_>, bytes_max: usize) {
+        if record.bytes() > bytes_max {
             return self.extend().refused.add(topic, record, EmitRefusal::TooLarge);
         }
         let outbox = match self.topics.get_mut(topic) {
@@ -83,10 +83,11 @@ impl StepEffects {
         }
     }
 
-    pub fn release_refused(&mut self, entry: u64, is_retry: bool) {
+    pub fn release_refused(&mut self, entry: u64, is_retry: bool, bytes_max: usize) {
         let refused = std::mem::take(&mut self.extend().refused);
         for record in refused.kept.iter().filter(|_| is_retry) {
-            EmittedRecord::all(&record.items).for_each(|items| self.emit(entry, &record.topic, items));
+            EmittedRecord::all(&record.items)
+                .for_each(|items| self.emit(entry, &record.topic, items, bytes_max));
         }
     }
 

@@ -11,8 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{EmitRefusal, ItemIter, put_item};
 
-/// A larger record is refused without asking its topic.
-pub(crate) const RECORD_BYTES_MAX: usize = 1 << 20;
 /// Beyond this, the oldest refused records are dropped.
 const REFUSED_BYTES_MAX: usize = 16 << 20;
 const NAMED_BYTES_MAX: usize = 64;
@@ -132,7 +130,9 @@ impl fmt::Display for RefusedRecord {
         let [topic, name] =
             [self.topic.as_bytes(), key].map(|all| all[..all.len().min(NAMED_BYTES_MAX)].escape_ascii());
         let why = match self.why {
-            EmitRefusal::TooLarge => "it is over the topic's max.message.bytes, or over 1 MiB",
+            EmitRefusal::TooLarge => {
+                "it is over the topic's max.message.bytes, or over the service's EMIT_BYTES_MAX"
+            }
             EmitRefusal::Invalid if key.is_empty() => "a compacted topic needs a key",
             EmitRefusal::Invalid => "the topic finds it invalid",
             EmitRefusal::BadName => "no ordinary topic can have this name",

@@ -13,8 +13,10 @@ use rkyv::validation::archive::ArchiveValidator;
 use rkyv::validation::shared::SharedValidator;
 use rkyv::{Archive, Archived, Deserialize, Serialize};
 
-/// The largest command or query, in bytes.
+/// The largest command or query that every service takes, in bytes.
 pub const BYTES_MAX: usize = 512 << 10;
+/// The largest one, if the service's topic takes batches of twice that size.
+pub const LARGE_BYTES_MAX: usize = 8 << 20;
 /// The largest answer or push.
 pub(crate) const REPLY_BYTES_MAX: usize = 8 << 20;
 /// How deeply a message may nest. The check recurses, so a client could overflow the stack without a limit.

@@ -43,6 +43,9 @@ pub trait Service: Sized + Send + 'static {
     const UPGRADES_ITSELF: bool = true;
     /// A snapshot is taken when the log has grown by this many bytes, and by the size of the last snapshot.
     const SNAPSHOT_BYTES: u64 = 128 << 20;
+    /// An emitted record with more bytes is set aside. All replicas must agree on that, so raise it only together with
+    /// [`Self::VERSION`], and only if older versions emit no larger record.
+    const EMIT_BYTES_MAX: usize = 1 << 20;
     /// The addresses of a process are closed when the leader has not heard from it for this long.
     const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
     /// A service that implements [`Lookup`] sets this to `Some(LookupFn::new())`.
@@ -219,7 +222,12 @@ impl<S: Service> Step<'_, S> {
         }
         let value = value.unwrap_or_default();
         self.turn.note(&[topic.as_bytes(), key, value]);
-        self.effects.emit(self.turn.entry, topic, EmittedRecord([head, key, value]));
+        self.effects.emit(self.turn.entry, topic, EmittedRecord([head, key, value]), S::EMIT_BYTES_MAX);
+    }
+
+    /// Whether records that this partition has emitted may not be in the topic yet, so that a producer could overtake them.
+    pub fn is_emitting(&self, topic: &str) -> bool {
+        self.effects.topics.get(topic).is_some_and(|outbox| outbox.first().is_some())
     }
 
     /// Whether this partition can push to the address. If so, [`Service::closed`] is still to come for it. Ask before you
@@ -279,6 +287,7 @@ pub(crate) trait ErasedService: Any + Send {
     fn look_up(&self, turn: &mut StepContext, request: &[u8]) -> bool;
     fn closed(&mut self, effects: &mut StepEffects, turn: &mut StepContext, address: Address);
     fn describe(&self) -> (Vec<(&'static str, f64)>, String);
+    fn emit_bytes_max(&self) -> usize;
     fn timer(&mut self, effects: &mut StepEffects, turn: &mut StepContext, id: u64);
     fn save(&self, version: u32, out: &mut dyn Write) -> io::Result<()>;
 }
@@ -308,6 +317,10 @@ impl<S: Service> ErasedService for S {
 
     fn describe(&self) -> (Vec<(&'static str, f64)>, String) {
         (self.gauges(), self.status_line())
+    }
+
+    fn emit_bytes_max(&self) -> usize {
+        S::EMIT_BYTES_MAX
     }
 
     fn timer(&mut self, effects: &mut StepEffects, turn: &mut StepContext, id: u64) {

@@ -195,7 +195,9 @@ impl ServiceState {
                 }
             }
             ServiceEntry::Refused(shipment) => own.effects.on_refused(turn.entry, turn.index, shipment),
-            ServiceEntry::Release { is_retry } => own.effects.release_refused(turn.entry, *is_retry),
+            ServiceEntry::Release { is_retry } => {
+                own.effects.release_refused(turn.entry, *is_retry, self.machine.emit_bytes_max())
+            }
             ServiceEntry::Mark(_) => (own.bytes_since_mark, own.marks) = (0, own.marks + 1),
             ServiceEntry::Saved(saved) => return Ok(own.on_saved(*saved)),
         }

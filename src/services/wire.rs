@@ -17,7 +17,7 @@ use highwater_metadata::services::Access;
 use highwater_shards::batch::{self, Attributes, BatchHeader, BatchWriter, HEADER_BYTES};
 use serde::{Deserialize, Serialize};
 
-use crate::message::{BYTES_MAX, check_format, format, is_format};
+use crate::message::{LARGE_BYTES_MAX, check_format, format, is_format};
 
 // The names that released versions have for these types.
 #[doc(hidden)]
@@ -180,7 +180,7 @@ impl ServiceRequest {
         let mut left = RequestItems(bytes);
         let count = left.by_ref().take(ITEMS_MAX).count();
         let wants_items = matches!(request, Self::Calls(_) | Self::Queries { .. } | Self::Messages(..));
-        let is_whole = left.0.is_empty() && bytes.len() <= FULL_BYTES + BYTES_MAX + 8;
+        let is_whole = left.0.is_empty() && bytes.len() <= FULL_BYTES + LARGE_BYTES_MAX + 8;
         // The node has checked the client's rights against the prefix alone.
         if Access::of(frame) != Some(request.access()) || !is_whole || wants_items != (count > 0) {
             return Err(unknown());

@@ -140,6 +140,22 @@ fn a_command_that_cannot_be_sent_need_not_stop_its_partition() {
 }
 
 #[test]
+fn a_command_may_have_half_of_what_its_topic_takes() {
+    let home = Home::new("service-large");
+    let declared = |name, bytes| Topic::new(name).partitions(1).setting("max.message.bytes", bytes);
+    let node = with_jobs(config(&home, "")).service(declared("large", "4194304"), Jobs::default);
+    // No node takes so much, and the service must come to be all the same.
+    let engine = Engine::start(node.service(declared("largest", "2000000000"), Jobs::default)).unwrap();
+    let call = |name, kib: usize| {
+        let job = Job::Emit("x".repeat(kib << 10), Vec::new());
+        engine.service::<Jobs>(name).unwrap().call(0, &job).wait().map(drop).map_err(|error| error.kind())
+    };
+    for (name, kib) in [("sums", 512), ("large", 2048), ("largest", 8160)] {
+        assert_eq!([call(name, kib), call(name, kib - 1)], [Err(ErrorKind::Invalid), Ok(())], "{name}");
+    }
+}
+
+#[test]
 fn emits_are_split_and_refused_records_go_aside() {
     let home = Home::new("service-refused");
     let (engine, jobs) = start_jobs(&home);

@@ -19,7 +19,7 @@ use crossbeam_queue::SegQueue;
 use futures_util::task::AtomicWaker;
 use highwater_services::caller::{CallGroupError, CallGroupErrorKind, CallMode, PartitionCaller};
 use highwater_services::keys::Key;
-use highwater_services::message::{BYTES_MAX, Message, Reply};
+use highwater_services::message::{BYTES_MAX, LARGE_BYTES_MAX, Message, Reply};
 use highwater_services::pushes::AddressChange;
 use highwater_services::service::{Lookup, Service};
 use highwater_services::wire::{CallerOrigin, ItemIter, ServiceResponse, TypeSizes};
@@ -31,7 +31,7 @@ use rkyv::util::AlignedVec;
 
 use super::senders::ChannelSlot;
 use crate::api::coalescing::{CoalescingWindow, WaiterInterest};
-use crate::api::handle_env::HandleEnv;
+use crate::api::handle_env::{BATCH_BYTES_MAX, HandleEnv};
 use crate::api::routes::LeaderRoutes;
 use crate::api::timer::Timer;
 use crate::handle::{Error, ErrorKind, Result, block_on_for, sleep_on, wait_on};
@@ -399,7 +399,7 @@ impl CallQueues {
         let unknown = || self.error(partition, ErrorKind::Unknown, "there is no such partition");
         let queue = self.queues.get(index).ok_or_else(unknown)?;
         if item.0.len() > BYTES_MAX {
-            return Err(self.error(partition, ErrorKind::Invalid, "a command or query may have 512 KiB"));
+            self.check_large(partition, item.0.len())?;
         }
         let after = if mode == CallMode::Queries { self.follow_calls(first) } else { None };
         let suits = |ticket: &Arc<CallGroupTicket>| {
@@ -426,6 +426,23 @@ impl CallQueues {
         self.catch_up(index);
         let why = "16 MiB of this handle's calls wait already; await some answers first";
         pushed.ok_or_else(|| self.error(partition, ErrorKind::Overloaded, why))
+    }
+
+    /// A command shares its batch with others, and a batch that the log refuses would hold up all later calls.
+    #[cold]
+    fn check_large(&self, partition: u32, bytes: usize) -> Result<()> {
+        let image = self.env.image();
+        // A `Remote` may not know the cluster's default.
+        let topic = image.topic(&self.name).filter(|topic| topic.config.contains_key(BATCH_BYTES_MAX));
+        let batch_bytes_max = topic.map_or(0, |topic| self.env.batch_bytes_max(topic, &image));
+        if bytes <= LARGE_BYTES_MAX.min(batch_bytes_max / 2) {
+            return Ok(());
+        }
+        let why = format!(
+            "a command or query may have 512 KiB, and this one has {bytes} bytes. For up to 8 MiB, set \
+             {BATCH_BYTES_MAX} of the service's topic to twice the size"
+        );
+        Err(self.error(partition, ErrorKind::Invalid, &why))
     }
 
     /// Returns the queue's last calls that are under way. Their end resumes the partition's queries.
