@@ -3,29 +3,29 @@
 use std::time::Duration;
 
 use highwater::api::{Operation, ProtocolLimits, Resource};
-use highwater::service::partition;
+use highwater::service::{Address, ServiceHandle, partition};
 use highwater::{Error, ErrorKind, Protocol, Result, Session};
-use mqtt_proto::v3::{Connack, Connect, ConnectReturnCode as Code, Packet};
-use tokio::sync::Semaphore;
 
-use crate::commands::{Answer, Author, Command, Message};
+use crate::commands::{Answer, Author, Change, Command, Joined, Message};
 use crate::connection::Connection;
 use crate::deliveries::Deliveries;
+use crate::packets::{self, Connect, ConnectCode, Packet, connack};
+use crate::requests::{Core, Requests};
 use crate::sessions::{SessionLink, Sessions};
 use crate::topics::{NAME_BYTES_MAX, acl_name, may_publish};
-use crate::{MESSAGES, SESSIONS, packets};
+use crate::{MESSAGES, PACKET_BYTES_MAX, SESSIONS};
 
 const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// How many bytes of a core's publishers may wait for their commit. Its handle of the service refuses calls at 16 MiB.
-const PUBLISHING_BYTES: usize = 4 << 20;
+/// How often a connection asks for a session that an earlier one still has: while that commits nothing, and in all.
+const ASK_EVERY: Duration = Duration::from_millis(20);
+const IDLE_ASKS_MAX: u32 = 50;
+const ASKS_MAX: u32 = 500;
 
-pub struct Mqtt<const TLS: bool> {
-    publishing: Semaphore,
-}
+pub struct Mqtt<const TLS: bool>(Core);
 
 impl<const TLS: bool> Mqtt<TLS> {
     pub fn new() -> Self {
-        Self { publishing: Semaphore::new(PUBLISHING_BYTES) }
+        Self(Core::new())
     }
 }
 
@@ -35,13 +35,13 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
     const LABEL: &'static str = "mqtt";
 
     fn frame_len(bytes: &[u8]) -> Result<Option<usize>> {
-        packets::len(bytes)
+        Ok(packets::lengths(bytes)?.map(|(header, body)| header + body))
     }
 
     fn connection_limits(&self) -> ProtocolLimits {
         // Each client chooses its own keep-alive. What it has sent before it hangs up outlasts a change of leaders.
         ProtocolLimits::default()
-            .frame_bytes(packets::BYTES_MAX)
+            .frame_bytes(PACKET_BYTES_MAX)
             .idle(Duration::MAX)
             .linger(Duration::from_secs(60))
     }
@@ -50,16 +50,24 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
         session.keep_alive(Some(CONNECT_MAX));
         let Some(frame) = session.next_frame().await else { return Ok(()) };
         session.keep_alive(None);
-        let connect = match packets::decode(&frame) {
-            Ok(Packet::Connect(connect)) => connect,
-            Err(mqtt_proto::Error::UnexpectedProtocol(_)) => {
-                return refuse(&session, Code::UnacceptableProtocolVersion);
+        let refuse = |code, why: Error| {
+            session.send(&connack(false, code));
+            why
+        };
+        let connect = match packets::decode(&frame)? {
+            Packet::Connect(connect) => connect,
+            Packet::OtherLevel(level) => {
+                let why = format!(
+                    "it asks for protocol level {level}; set it to MQTT version 3.1.1, which is level 4"
+                );
+                return Err(refuse(ConnectCode::UnacceptableLevel, Error::other(why)));
             }
             _ => return Err(Error::other("its first packet is no CONNECT")),
         };
-        if let Err(code) = admit(&session, &connect).await {
-            return refuse(&session, code);
-        }
+        admit(&session, &connect).await.map_err(|(code, why)| refuse(code, why))?;
+        let Connect { client, is_clean, is_bridge, keep_alive_s, will, .. } = connect;
+        let named = Some(client.to_owned()).filter(|id| !id.is_empty());
+        drop(frame);
 
         // Users have rights on MQTT topics, and none on the topic and the service that hold them all.
         let broker = session.privileged();
@@ -67,62 +75,105 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
         broker.await_topic(SESSIONS).await?;
         let (service, subscription) =
             (broker.service::<Sessions>(SESSIONS)?, broker.subscribe(MESSAGES).await?);
-
-        let named = Some(connect.client_id.to_string()).filter(|id| !id.is_empty());
         let mut takeover = service.receiver(named.clone().unwrap_or_else(|| session.peer().to_string()))?;
-        let (address, is_clean) = (takeover.address(), connect.clean_session);
+        let address = takeover.address();
         let client = named.unwrap_or_else(|| format!("\0{:x?}", address.to_bytes()));
-        let will = connect.last_will.map(|will| Message {
-            topic: will.topic_name.to_string(),
-            payload: will.message.into(),
-            qos: will.qos as u8,
-            retain: will.retain,
-        });
-        let home = partition(address.partition());
-        let answer =
-            service.call(home, &Command::Connect { address, client: client.clone(), is_clean, will });
-        let Ok(Answer::Connected(resumed)) = answer.await else {
-            return refuse(&session, Code::ServerUnavailable);
+
+        let unavailable = |why| refuse(ConnectCode::ServerUnavailable, why);
+        let joined = join(&session, &service, address, &client, is_clean, &will).await;
+        let (version, Joined { resumed, unreleased, is_emitting }) = joined.map_err(unavailable)?;
+        let (was_present, epoch) = (resumed.was_present, resumed.epoch);
+        let stored = SessionLink { service, address, version };
+        let bridge = is_bridge.then(|| client.clone());
+        let deliveries =
+            Deliveries::new(session.clone(), stored.clone(), subscription, resumed, is_clean, bridge);
+        let deliveries =
+            deliveries.map_err(unavailable).inspect_err(|_| drop(stored.change(Change::DiscardWill)))?;
+        let mut connection = Connection {
+            deliveries,
+            requests: Requests::new(&self.0, broker, stored.clone(), session.is_standalone() && !is_emitting),
+            session: session.clone(),
+            stored,
+            author: Author { client, epoch },
+            is_bridge,
+            has_will: will.is_some(),
+            unreleased,
         };
-        packets::send(&session, &Connack::new(resumed.was_present, Code::Accepted).into());
-        session.keep_alive(
-            (connect.keep_alive > 0).then(|| Duration::from_millis(1500) * connect.keep_alive.into()),
-        );
-
-        let (author, stored) = (Author { client, epoch: resumed.epoch }, SessionLink { service, address });
-        let deliveries = Deliveries::new(session.clone(), stored.clone(), subscription, *resumed, is_clean);
-        let mut connection = Connection::new(session.clone(), stored, author, deliveries, &self.publishing);
-        tokio::select! {
-            biased;
-            _ = takeover.next() => {
-                session.disconnect();
-                Ok(())
-            }
-            outcome = connection.run() => outcome,
-        }
+        drop(will);
+        session.send(&connack(was_present, ConnectCode::Accepted));
+        session.keep_alive((keep_alive_s > 0).then(|| Duration::from_millis(1500) * keep_alive_s.into()));
+        let outcome = connection.run(&mut takeover).await;
+        // A malformed packet does not undo those before it.
+        outcome.and(connection.requests.finish_all().await)
     }
 }
 
-fn refuse(session: &Session, code: Code) -> Result<()> {
-    packets::send(session, &Connack::new(false, code).into());
-    Err(Error::other(format!("its CONNECT is refused: {code:?}")))
-}
-
-async fn admit(session: &Session, connect: &Connect) -> Result<(), Code> {
-    let id = &connect.client_id;
-    if id.len() > NAME_BYTES_MAX || id.contains('\0') || (id.is_empty() && !connect.clean_session) {
-        return Err(Code::IdentifierRejected);
+async fn admit(session: &Session, connect: &Connect<'_>) -> Result<(), (ConnectCode, Error)> {
+    let id = connect.client;
+    if id.len() > NAME_BYTES_MAX || (id.is_empty() && !connect.is_clean) {
+        let why = Error::other("its client id is over 8 KiB, or empty without a clean session");
+        return Err((ConnectCode::IdentifierRejected, why));
     }
-    if let Some(user) = &connect.username {
-        let password = str::from_utf8(connect.password.as_deref().unwrap_or_default());
-        let login = session.log_in(user, password.map_err(|_| Code::BadUserNameOrPassword)?).await;
+    if let Some(user) = connect.user {
+        let is_no_text = |_| (ConnectCode::BadUserOrPassword, Error::other("its password is no UTF-8"));
+        let login = session.log_in(user, str::from_utf8(connect.password).map_err(is_no_text)?).await;
         login.map_err(|error| match error.kind() {
-            ErrorKind::Denied => Code::BadUserNameOrPassword,
-            _ => Code::ServerUnavailable,
+            ErrorKind::Denied => (ConnectCode::BadUserOrPassword, error),
+            _ => (ConnectCode::ServerUnavailable, error),
         })?;
     }
+    let denied = |what| {
+        Err((ConnectCode::NotAuthorized, Error::other(format!("{:?} may not {what}", session.user()))))
+    };
     // Like a consumer group, a session holds positions that not everybody may take over.
-    let may_have_session = session.is_allowed(Operation::Read, Resource::Group(&acl_name(id)));
-    let may_have_will = connect.last_will.as_ref().is_none_or(|will| may_publish(session, &will.topic_name));
-    if may_have_session && may_have_will { Ok(()) } else { Err(Code::NotAuthorized) }
+    if !session.is_allowed(Operation::Read, Resource::Group(&acl_name(id))) {
+        return denied(format!("connect as {id:?}"));
+    }
+    match &connect.will {
+        Some(will) if !may_publish(session, &will.topic) => {
+            denied(format!("leave a will for {:?}", will.topic))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Gets the client's session, and the version of its partition. An earlier connection has time to hand it over, and is
+/// replaced by force if its node does not answer.
+async fn join(
+    session: &Session,
+    service: &ServiceHandle<Sessions>,
+    address: Address,
+    client: &str,
+    is_clean: bool,
+    will: &Option<Message>,
+) -> Result<(u32, Joined)> {
+    let home = partition(address.partition());
+    let (mut asks, mut idle_asks, mut progress) = (0, 0, 0);
+    loop {
+        let is_forced = asks == ASKS_MAX || idle_asks == IDLE_ASKS_MAX;
+        let (client, will) = (client.to_owned(), will.clone());
+        let join = Command::Join { address, client: client.clone(), is_clean, is_forced, will: will.clone() };
+        let answer = match service.call(home, &join).await {
+            // The partition keeps version 1 until all nodes have this program.
+            Err(error) if error.kind() == ErrorKind::Invalid => {
+                service.call(home, &Command::Connect { address, client, is_clean, will }).await
+            }
+            answer => answer,
+        };
+        match answer? {
+            Answer::Joined(joined) => return Ok((2, *joined)),
+            Answer::Connected(resumed) => {
+                return Ok((1, Joined { resumed: *resumed, unreleased: [].into(), is_emitting: true }));
+            }
+            Answer::Busy(published) => {
+                idle_asks = if published == progress { idle_asks + 1 } else { 0 };
+                (asks, progress) = (asks + 1, published);
+                session.sleep(ASK_EVERY * asks.min(10) / 10).await;
+            }
+            Answer::Full => return Err(Error::other("there is no room for another session")),
+            Answer::Done | Answer::Fenced => {
+                return Err(Error::other("this node has lost touch with its session"));
+            }
+        }
+    }
 }

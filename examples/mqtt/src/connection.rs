@@ -1,173 +1,166 @@
-//! A connection after its CONNACK: the packets of the client, and its publishes on their way to the service.
+//! A connection after its CONNACK: the packets of the client.
 
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use highwater::service::Answering;
+use highwater::service::PushReceiver;
 use highwater::{Error, Result, Session};
-use mqtt_proto::QosPid;
-use mqtt_proto::v3::{Packet, Publish};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::commands::{Answer, Author, Change, Command, Message};
+use crate::commands::{Author, Change, Command, Message, Origin, Post};
 use crate::deliveries::Deliveries;
+use crate::packets::{self, PINGRESP, PUBACK, PUBCOMP, PUBREC, Packet, SUBACK, UNSUBACK, ack};
+use crate::requests::{Request, Requests};
 use crate::sessions::SessionLink;
-use crate::{packets, topics};
+use crate::topics;
 
-/// How many of a client's packets may wait for their commit.
-const UNCOMMITTED_MAX: usize = 1024;
-/// What such a packet costs beside its topic and payload.
-const CALL_BYTES: usize = 256;
-/// After the loss of a node, messages with QoS 1 of at most this time come again.
+/// After the loss of a node, messages with QoS 0 and 1 of at most this time come again.
 const SAVE_EVERY: Duration = Duration::from_secs(5);
-
-/// A call under way, and the packet that acknowledges it.
-struct Uncommitted<'a> {
-    answer: Answering<Answer>,
-    reply: Option<Packet>,
-    _memory: SemaphorePermit<'a>,
-}
+/// A connection that is being replaced ends once its client has been quiet for this long, twice.
+const QUIET: Duration = Duration::from_millis(20);
 
 pub struct Connection<'a> {
-    session: Session,
-    stored: SessionLink,
-    author: Author,
-    published: u64,
-    deliveries: Deliveries,
-    memory: &'a Semaphore,
-    uncommitted: VecDeque<Uncommitted<'a>>,
+    pub session: Session,
+    pub stored: SessionLink,
+    pub author: Author,
+    pub is_bridge: bool,
+    pub has_will: bool,
+    /// The ids of messages with QoS 2 that the client has not released yet.
+    pub unreleased: BTreeSet<u16>,
+    pub requests: Requests<'a>,
+    pub deliveries: Deliveries,
 }
 
-impl<'a> Connection<'a> {
-    pub fn new(
-        session: Session,
-        stored: SessionLink,
-        author: Author,
-        deliveries: Deliveries,
-        memory: &'a Semaphore,
-    ) -> Self {
-        Self { session, stored, author, published: 0, deliveries, memory, uncommitted: VecDeque::new() }
-    }
-
-    pub async fn run(&mut self) -> Result<()> {
+impl Connection<'_> {
+    pub async fn run(&mut self, takeover: &mut PushReceiver<()>) -> Result<()> {
         let session = self.session.clone();
-        let mut save_is_due = pin!(session.sleep(SAVE_EVERY));
+        let (mut save_is_due, mut replaced) = (pin!(session.sleep(SAVE_EVERY)), pin!(takeover.next()));
         loop {
-            let (waiting, is_holding) = (self.uncommitted.len(), self.deliveries.is_holding());
+            let may_deliver = self.requests.filter_replies == 0;
             // The order makes batches: all that has arrived is handled before anything waits for a commit.
             tokio::select! {
                 biased;
-                frame = session.next_frame(), if waiting < UNCOMMITTED_MAX => {
-                    let Some(frame) = frame else { break };
-                    match packets::decode(&frame).map_err(Error::other)? {
-                        Packet::Disconnect => {
-                            self.begin(Change::DiscardWill, 0, None).await?;
-                            break;
-                        }
-                        packet => self.on_packet(packet).await?,
+                frame = session.next_frame(), if !self.requests.is_full() => {
+                    if !self.on_frame(frame.as_deref()).await? {
+                        return self.requests.finish_all().await;
                     }
                 }
-                outcome = self.deliveries.deliver_next() => outcome?,
-                outcome = acknowledge_next(&session, &mut self.uncommitted), if waiting > 0 => outcome?,
-                () = async {}, if is_holding => self.deliveries.release_held().await?,
+                outcome = self.requests.finish_next(), if !self.requests.is_empty() => outcome?,
+                _ = &mut replaced => return self.hand_over().await,
+                outcome = self.deliveries.deliver_next(), if may_deliver => outcome?,
+                () = async {}, if self.deliveries.is_holding() => self.deliveries.release_held().await?,
                 () = &mut save_is_due, if self.deliveries.is_stored => {
                     self.deliveries.save_in_background();
                     save_is_due.set(session.sleep(SAVE_EVERY));
                 }
             }
         }
-        // The client may be back at once.
-        self.deliveries.save_in_background();
-        self.acknowledge_all().await
     }
 
-    async fn on_packet(&mut self, packet: Packet) -> Result<()> {
-        match packet {
-            Packet::Publish(publish) => self.publish(publish).await?,
-            Packet::Pubrel(pid) => {
-                self.begin(Change::Release { id: pid.value() }, 0, Some(Packet::Pubcomp(pid))).await?
+    /// The client has connected again. What it has sent here before, such as acknowledgements and DISCONNECT, still counts.
+    async fn hand_over(&mut self) -> Result<()> {
+        self.requests.is_direct = false;
+        let (session, mut quiet) = (self.session.clone(), 0);
+        while quiet < 2 {
+            tokio::select! {
+                biased;
+                frame = session.next_frame(), if !self.requests.is_full() => {
+                    quiet = if self.on_frame(frame.as_deref()).await? { 0 } else { 2 };
+                }
+                outcome = self.requests.finish_next(), if !self.requests.is_empty() => outcome?,
+                () = session.sleep(QUIET), if self.requests.is_empty() => quiet += 1,
             }
-            Packet::Puback(pid) | Packet::Pubcomp(pid) => self.deliveries.on_complete(pid.value()),
-            Packet::Pubrec(pid) => self.deliveries.on_received(pid),
-            Packet::Subscribe(subscribe) => {
-                let topics = subscribe.topics.iter();
-                let granted =
-                    Vec::from_iter(topics.map(|(filter, qos)| self.deliveries.subscribe(filter, *qos as u8)));
-                self.deliveries.commit_filters().await?;
-                packets::send_suback(&self.session, subscribe.pid, &granted);
-            }
-            Packet::Unsubscribe(unsubscribe) => {
-                unsubscribe.topics.iter().for_each(|filter| _ = self.deliveries.unsubscribe(filter));
-                self.deliveries.commit_filters().await?;
-                packets::send(&self.session, &Packet::Unsuback(unsubscribe.pid));
-            }
-            Packet::Pingreq => packets::send(&self.session, &Packet::Pingresp),
-            other => return Err(Error::other(format!("it has sent an unexpected {:?}", other.get_type()))),
+        }
+        self.requests.finish_all().await?;
+        if !session.has_room() {
+            session.disconnect();
         }
         Ok(())
     }
 
-    async fn publish(&mut self, Publish { retain, qos_pid, topic_name, payload, .. }: Publish) -> Result<()> {
-        if !topics::may_publish(&self.session, &topic_name) {
+    /// Returns whether more can come.
+    async fn on_frame(&mut self, frame: Option<&[u8]>) -> Result<bool> {
+        let Some(frame) = frame else { return Ok(false) };
+        let mut request = Request::default();
+        match packets::decode(frame)? {
+            Packet::Publish(message, id) => return self.publish(message, id).await.map(|()| true),
+            Packet::Pubrel(id) => {
+                self.unreleased.remove(&id);
+                (request.change, request.reply) = (Some(Change::Release { id }), ack(PUBCOMP, id, &[]));
+            }
+            Packet::Subscribe(id, filters) => {
+                let granted;
+                (granted, request.call) = self.deliveries.subscribe(&filters);
+                request.reply = ack(SUBACK, id, &granted);
+            }
+            Packet::Unsubscribe(id, filters) => {
+                (request.call, request.reply) =
+                    (self.deliveries.unsubscribe(&filters), ack(UNSUBACK, id, &[]));
+            }
+            Packet::Disconnect => {
+                request.change = self.has_will.then_some(Change::DiscardWill);
+                self.requests.push(0, || request).await?;
+                self.requests.finish_all().await?;
+                self.has_will = false;
+                return Ok(false);
+            }
+            Packet::Puback(id) => self.deliveries.on_complete(id, 1),
+            Packet::Pubrec(id) => self.deliveries.on_received(id),
+            Packet::Pubcomp(id) => self.deliveries.on_complete(id, 2),
+            Packet::Pingreq => self.session.send(&PINGRESP),
+            Packet::Connect(_) | Packet::OtherLevel(_) => {
+                return Err(Error::other("it has sent a second CONNECT"));
+            }
+        }
+        if !request.reply.is_empty() {
+            self.requests.push(frame.len(), || request).await?;
+        }
+        Ok(true)
+    }
+
+    async fn publish(&mut self, message: Message, id: u16) -> Result<()> {
+        if !topics::may_publish(&self.session, &message.topic) {
             // MQTT 3.1.1 has no other way to refuse.
-            return Err(Error::other(format!("it may not publish to {:?}", &*topic_name)));
+            return Err(Error::other(format!("it may not publish to {:?}", message.topic)));
         }
-        let bytes = topic_name.len() + payload.len();
-        let message = Message {
-            topic: topic_name.to_string(),
-            payload: payload.into(),
-            qos: qos_pid.qos() as u8,
-            retain,
-        };
-        if retain {
-            // This comes first, so that a new subscriber gets the message in at least one of the two ways.
-            let _memory = self.reserve(bytes).await?;
-            let command = Command::Retain(self.author.clone(), message.clone());
-            self.stored.service.call(&message.topic, &command).await?.check()?;
-        }
-        let (id, reply) = match qos_pid {
-            QosPid::Level0 => (None, None),
-            QosPid::Level1(pid) => (None, Some(Packet::Puback(pid))),
-            QosPid::Level2(pid) => (Some(pid.value()), Some(Packet::Pubrec(pid))),
-        };
         self.session.count("published", 1);
-        self.published += 1;
-        self.begin(Change::Publish { number: self.published, message, id }, bytes, reply).await
-    }
-
-    async fn begin(&mut self, change: Change, bytes: usize, reply: Option<Packet>) -> Result<()> {
-        let memory = self.reserve(bytes).await?;
-        self.uncommitted.push_back(Uncommitted {
-            answer: self.stored.change(change),
-            reply,
-            _memory: memory,
-        });
-        Ok(())
-    }
-
-    async fn reserve(&mut self, bytes: usize) -> Result<SemaphorePermit<'a>> {
-        let bytes = (bytes + CALL_BYTES) as u32;
-        if let Ok(permit) = self.memory.try_acquire_many(bytes) {
-            return Ok(permit);
+        let reply = if message.qos == 0 {
+            Vec::new()
+        } else {
+            ack([PUBACK, PUBREC][usize::from(message.qos == 2)], id, &[])
+        };
+        let id = (message.qos == 2).then_some(id);
+        if id.is_some_and(|id| !self.unreleased.insert(id)) {
+            return self.requests.push(0, || Request { reply, ..Request::default() }).await;
         }
-        // Connections that kept their memory while they wait for more could wait for each other.
-        self.acknowledge_all().await?;
-        self.memory.acquire_many(bytes).await.map_err(Error::other)
-    }
-
-    async fn acknowledge_all(&mut self) -> Result<()> {
-        while !self.uncommitted.is_empty() {
-            acknowledge_next(&self.session, &mut self.uncommitted).await?;
-        }
-        Ok(())
+        let origin =
+            Origin { received_us: now_us(), bridge: self.is_bridge.then(|| self.author.client.clone()) };
+        let bytes = message.topic.len() + message.payload.len();
+        let make = || {
+            // Retaining comes first, so that a new subscriber gets the message in at least one of the two ways.
+            let retain = || Command::Retain(self.author.clone(), message.clone());
+            let call = message.retain.then(|| self.stored.service.call(&message.topic, &retain()));
+            Request {
+                call,
+                change: Some(Change::Post(Box::new(Post { number: 0, message, id, origin }))),
+                reply,
+            }
+        };
+        self.requests.push(bytes, make).await
     }
 }
 
-async fn acknowledge_next(session: &Session, uncommitted: &mut VecDeque<Uncommitted<'_>>) -> Result<()> {
-    (&mut uncommitted[0].answer).await?.check()?;
-    if let Some(reply) = uncommitted.pop_front().and_then(|call| call.reply) {
-        packets::send(session, &reply);
+/// This also runs when the engine ends the connection, for instance at its keep-alive.
+impl Drop for Connection<'_> {
+    fn drop(&mut self) {
+        self.deliveries.save_in_background();
+        if self.has_will && self.stored.version > 1 {
+            drop(self.stored.change(Change::PublishWill));
+        }
     }
-    Ok(())
+}
+
+#[expect(clippy::disallowed_methods, reason = "driver: a record's timestamp has only milliseconds")]
+fn now_us() -> i64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_micros() as i64)
 }

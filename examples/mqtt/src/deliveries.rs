@@ -3,56 +3,30 @@
 //! A session has no queue, only its [`Progress`]. For QoS 1 that is saved now and then. For QoS 2 it is saved before each
 //! PUBLISH and PUBREL goes out, so that no other node can send the message under another id, or after its release.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
 use std::rc::Rc;
 
-use bytes::Bytes;
-use highwater::api::{Operation, Resource, SharedRecord, Subscription};
+use highwater::api::{Operation, Resource, Subscription};
 use highwater::service::{Answering, Key as _, partition};
 use highwater::{Error, ErrorKind, Result, Session};
-use mqtt_proto::Pid;
-use mqtt_proto::v3::Packet;
 
 use crate::commands::{Answer, Change, Filter, InFlight, Message, Progress, Resumed, Source};
-use crate::packets::{self, Envelope};
+use crate::packets::{Envelope, PUBREL, ack};
+use crate::records::Outgoing;
 use crate::retained::{Page, Search};
 use crate::sessions::SessionLink;
 use crate::topics::{self, NAME_BYTES_MAX};
 
 const IN_FLIGHT_MAX: usize = 256;
-const FILTERS_MAX: usize = 256;
+/// A session's filters and its progress come in one answer of the service, which may have 8 MiB.
+const FILTER_BYTES_MAX: usize = 4 << 20;
+/// How many searches are under way. They share a commit.
+const SEARCHES_MAX: usize = 8;
 const HELD_BYTES_MAX: usize = 32 << 10;
-
-/// A message as all subscribers of a core share it.
-struct Outgoing {
-    topic: String,
-    acl_name: String,
-    payload: Bytes,
-    qos: u8,
-}
-
-impl Outgoing {
-    /// Kafka clients can publish too. Their records have QoS 1, and an empty topic if the key is none.
-    fn of_record(record: &SharedRecord) -> Self {
-        let topic = record.key().and_then(|key| str::from_utf8(key).ok()).filter(|key| topics::is_name(key));
-        let qos = match record.headers().find(|(name, _)| name == b"qos") {
-            Some((_, Some(&[digit @ b'0'..=b'2']))) => digit - b'0',
-            _ => 1,
-        };
-        let (topic, payload) =
-            (topic.unwrap_or_default().to_owned(), record.value().cloned().unwrap_or_default());
-        Self { acl_name: topics::acl_name(&topic), topic, payload, qos }
-    }
-
-    fn of_retained(Message { topic, payload, qos, .. }: Message) -> Rc<Self> {
-        Rc::new(Self { acl_name: topics::acl_name(&topic), topic, payload: payload.into(), qos })
-    }
-}
 
 /// The search of one partition for the retained messages of a new filter.
 struct RetainedSearch {
-    partition: u32,
     search: Search,
     qos: u8,
     answer: Option<Answering<Page>>,
@@ -63,19 +37,22 @@ pub struct Deliveries {
     stored: SessionLink,
     /// Whether the session outlives this connection.
     pub is_stored: bool,
+    /// The client's id, if it is a bridge.
+    bridge: Option<String>,
     subscription: Subscription,
     filters: Vec<Filter>,
+    filter_bytes: usize,
     progress: Progress,
     saved: Progress,
     /// What an earlier connection has left in flight, and the search for the first of it, if that was retained.
     to_repeat: VecDeque<InFlight>,
     repeat_search: Option<Answering<Page>>,
-    searches: VecDeque<RetainedSearch>,
+    searches: BTreeMap<(String, u32), RetainedSearch>,
     retained: VecDeque<Message>,
     /// The packets that wait for the next save.
     held: Vec<(Envelope, Rc<Outgoing>)>,
     held_bytes: usize,
-    held_releases: Vec<Pid>,
+    held_releases: Vec<u16>,
 }
 
 impl Deliveries {
@@ -85,58 +62,95 @@ impl Deliveries {
         mut subscription: Subscription,
         resumed: Resumed,
         is_clean: bool,
-    ) -> Self {
-        let Resumed { filters, progress, .. } = resumed;
-        subscription.set_filters(filters.iter().flat_map(|filter| topics::keys(&filter.text)));
+        bridge: Option<String>,
+    ) -> Result<Self> {
+        let Resumed { mut filters, progress, .. } = resumed;
+        topics::sort(&mut filters);
+        subscription.set_filters([]);
+        filters.iter().try_for_each(|filter| add_keys(&mut subscription, &filter.text))?;
         if !filters.is_empty() {
             subscription.seek(&progress.positions);
         }
-        Self {
+        subscription.merge_by(|record| record.derived(Outgoing::of_record).origin.received_us);
+        Ok(Self {
             session,
             stored,
             is_stored: !is_clean,
+            bridge,
             subscription,
+            filter_bytes: filters.iter().map(bytes_of).sum(),
             filters,
             saved: progress.clone(),
             to_repeat: progress.in_flight.clone(),
             progress,
             repeat_search: None,
-            searches: VecDeque::new(),
+            searches: BTreeMap::new(),
             retained: VecDeque::new(),
             held: Vec::new(),
             held_bytes: 0,
             held_releases: Vec::new(),
-        }
+        })
     }
 
-    /// Returns the QoS that is granted.
-    pub fn subscribe(&mut self, filter: &str, qos: u8) -> Option<u8> {
-        let since = self.unsubscribe(filter).map_or_else(|| self.subscription.ends(), |known| known.since);
-        if filter.len() > NAME_BYTES_MAX
-            || self.filters.len() == FILTERS_MAX
-            || !self.may_read(&topics::acl_name(filter))
-        {
-            return None;
+    /// Returns the codes of the SUBACK, and the call that it has to wait for.
+    pub fn subscribe(&mut self, filters: &[(&str, u8)]) -> (Vec<u8>, Option<Answering<Answer>>) {
+        let (mut codes, mut added) = (Vec::new(), Vec::new());
+        for &(text, qos) in filters {
+            let refuse = |session: &Session, why| {
+                session.log_refusal(format_args!("it cannot subscribe: {why}: {text:?}"))
+            };
+            let filter = self.add(text, qos).map_err(|why| refuse(&self.session, why)).ok();
+            codes.push(if filter.is_some() { qos } else { 0x80 });
+            added.extend(filter);
         }
-        self.filters.push(Filter { text: filter.into(), qos, since });
+        (codes, self.save_filters(added, Vec::new()))
+    }
+
+    fn add(&mut self, text: &str, qos: u8) -> Result<Filter> {
+        let known = topics::find(&self.filters, text);
+        let since = known.map_or_else(|| self.subscription.ends(), |known| known.since.clone());
+        let filter = Filter { text: text.into(), qos, since };
+        if text.starts_with("$share/") {
+            return Err(Error::other("this broker has no shared subscriptions"));
+        } else if !self.may_read(&topics::acl_name(text)) {
+            return Err(Error::other(format!("{:?} may not read it", self.session.user())));
+        } else if known.is_none() {
+            if text.len() > NAME_BYTES_MAX || self.filter_bytes + bytes_of(&filter) > FILTER_BYTES_MAX {
+                return Err(Error::other("a filter may have 8 KiB, and all of a session 4 MiB"));
+            }
+            add_keys(&mut self.subscription, text)?;
+            self.filter_bytes += bytes_of(&filter);
+        }
         let count = self.stored.service.partitions();
         for partition in
-            (0..count).filter(|index| topics::prefix(filter).is_some() || *index == filter.partition(count))
+            (0..count).filter(|at| topics::prefix(text).is_some() || *at == text.partition(count))
         {
-            let search = Search { filter: filter.into(), from: String::new() };
-            self.searches.push_back(RetainedSearch { partition, search, qos, answer: None });
+            let search = Search { filter: text.into(), from: String::new() };
+            self.searches.insert((text.into(), partition), RetainedSearch { search, qos, answer: None });
         }
-        Some(qos)
+        topics::insert(&mut self.filters, filter.clone());
+        Ok(filter)
     }
 
-    pub fn unsubscribe(&mut self, filter: &str) -> Option<Filter> {
-        self.searches.retain(|of| of.search.filter != filter);
-        self.filters.extract_if(.., |known| known.text == filter).next()
+    /// Returns the call that the UNSUBACK has to wait for.
+    pub fn unsubscribe(&mut self, filters: &[&str]) -> Option<Answering<Answer>> {
+        let mut removed = Vec::new();
+        for filter in filters.iter().filter_map(|text| topics::remove(&mut self.filters, text)) {
+            topics::keys(&filter.text).iter().for_each(|key| self.subscription.remove_filter(key));
+            self.filter_bytes -= bytes_of(&filter);
+            removed.push(filter.text);
+        }
+        self.searches.retain(|(filter, _), _| topics::find(&self.filters, filter).is_some());
+        self.retained.retain(|message| topics::matching(&self.filters, &message.topic).next().is_some());
+        self.save_filters(Vec::new(), removed)
     }
 
-    pub async fn commit_filters(&mut self) -> Result<()> {
-        self.subscription.set_filters(self.filters.iter().flat_map(|filter| topics::keys(&filter.text)));
-        if self.is_stored { self.save(Some(self.filters.clone())).await?.check() } else { Ok(()) }
+    fn save_filters(&mut self, added: Vec<Filter>, removed: Vec<String>) -> Option<Answering<Answer>> {
+        let progress = self.is_stored.then(|| self.progress_to_save())?;
+        Some(self.stored.change(match self.stored.version {
+            1 => Change::Save { progress, filters: Some(self.filters.clone()) },
+            _ => Change::EditFilters { progress, added, removed },
+        }))
     }
 
     fn may_read(&self, acl_name: &str) -> bool {
@@ -159,7 +173,7 @@ impl Deliveries {
         }
         if let Some(message) = self.retained.pop_front() {
             let (qos, topic) = (message.qos, message.topic.clone());
-            self.deliver(Outgoing::of_retained(message), qos, Source::Retained { topic });
+            self.deliver(of_retained(message), qos, Source::Retained { topic });
             return Ok(());
         }
         if !self.searches.is_empty() {
@@ -178,27 +192,28 @@ impl Deliveries {
         };
         let (message, partition, offset) =
             (record.derived(Outgoing::of_record), record.partition(), record.offset());
-        let begun = self
-            .filters
-            .iter()
-            .filter(|of| of.since.get(partition as usize).is_none_or(|since| *since <= offset));
-        if let Some(qos) = begun.filter(|of| topics::matches(&of.text, &message.topic)).map(|of| of.qos).max()
-        {
+        let has_begun =
+            |filter: &&Filter| filter.since.get(partition as usize).is_none_or(|since| *since <= offset);
+        let qos =
+            topics::matching(&self.filters, &message.topic).filter(has_begun).map(|filter| filter.qos).max();
+        if let Some(qos) = qos.filter(|_| self.bridge.is_none() || self.bridge != message.origin.bridge) {
             self.deliver(message, qos, Source::Log { partition, offset });
         }
         Ok(())
     }
 
     async fn search_next(&mut self) -> Result<()> {
-        let first = &mut self.searches[0];
-        let look_up = || self.stored.service.look_up(partition(first.partition), &first.search);
-        let page = first.answer.get_or_insert_with(look_up).await?;
+        for ((_, index), of) in self.searches.iter_mut().take(SEARCHES_MAX) {
+            of.answer.get_or_insert_with(|| self.stored.service.look_up(partition(*index), &of.search));
+        }
+        let first = self.searches.values_mut().next().expect("there is one");
+        let page = first.answer.as_mut().expect("it has just begun").await?;
         self.retained.extend(
             page.messages.into_iter().map(|found| Message { qos: found.qos.min(first.qos), ..found }),
         );
         match page.next {
             Some(next) => (first.search.from, first.answer) = (next, None),
-            None => _ = self.searches.pop_front(),
+            None => _ = self.searches.pop_first(),
         }
         Ok(())
     }
@@ -219,12 +234,7 @@ impl Deliveries {
                 let look_up = || {
                     self.stored.service.look_up(topic, &Search { filter: topic.clone(), from: String::new() })
                 };
-                self.repeat_search
-                    .get_or_insert_with(look_up)
-                    .await?
-                    .messages
-                    .pop()
-                    .map(Outgoing::of_retained)
+                self.repeat_search.get_or_insert_with(look_up).await?.messages.pop().map(of_retained)
             }
             None => None,
         };
@@ -235,7 +245,7 @@ impl Deliveries {
         }
         match message.filter(|message| self.may_read(&message.acl_name)) {
             Some(message) => {
-                let is_retained = matches!(source, Some(Source::Retained { .. }));
+                let is_retained = source.is_some_and(|source| self.has_retain_flag(&message, &source));
                 Envelope { qos, id, is_retained, is_repeated: true }.send(
                     &self.session,
                     &message.topic,
@@ -243,10 +253,15 @@ impl Deliveries {
                 );
             }
             // The client may hold the id, also if the message has been deleted.
-            None if qos == 2 => self.on_received(Pid::try_from(id).map_err(Error::other)?),
-            None => self.on_complete(id),
+            None if qos == 2 => self.on_received(id),
+            None => self.on_complete(id, 1),
         }
         Ok(())
+    }
+
+    /// A bridge also gets the flag with new messages, so that its broker retains them too.
+    fn has_retain_flag(&self, message: &Outgoing, source: &Source) -> bool {
+        matches!(source, Source::Retained { .. }) || (message.retain && self.bridge.is_some())
     }
 
     fn next_id(&self) -> u16 {
@@ -260,7 +275,7 @@ impl Deliveries {
         }
         let (id, qos) = (self.next_id(), message.qos.min(qos_max));
         let envelope =
-            Envelope { qos, id, is_retained: matches!(source, Source::Retained { .. }), is_repeated: false };
+            Envelope { qos, id, is_retained: self.has_retain_flag(&message, &source), is_repeated: false };
         if qos > 0 {
             self.progress.last_id = id;
             self.progress.in_flight.push_back(InFlight { id, qos, source: Some(source) });
@@ -274,17 +289,17 @@ impl Deliveries {
     }
 
     /// Handles a PUBREC.
-    pub fn on_received(&mut self, pid: Pid) {
-        let sent = self.progress.in_flight.iter_mut().find(|sent| sent.id == pid.value() && sent.qos == 2);
-        if let Some(sent) = sent.filter(|_| !self.held_releases.contains(&pid)) {
+    pub fn on_received(&mut self, id: u16) {
+        let sent = self.progress.in_flight.iter_mut().find(|sent| sent.id == id && sent.qos == 2);
+        if let Some(sent) = sent.filter(|_| !self.held_releases.contains(&id)) {
             sent.source = None;
-            self.held_releases.push(pid);
+            self.held_releases.push(id);
         }
     }
 
     /// Handles a PUBACK or a PUBCOMP.
-    pub fn on_complete(&mut self, id: u16) {
-        if let Some(at) = self.progress.in_flight.iter().position(|sent| sent.id == id) {
+    pub fn on_complete(&mut self, id: u16, qos: u8) {
+        if let Some(at) = self.progress.in_flight.iter().position(|sent| (sent.id, sent.qos) == (id, qos)) {
             self.progress.in_flight.remove(at);
         }
     }
@@ -295,10 +310,10 @@ impl Deliveries {
 
     pub async fn release_held(&mut self) -> Result<()> {
         if self.is_stored {
-            self.save(None).await?.check()?;
+            self.save().await?.check()?;
         }
-        for pid in self.held_releases.drain(..) {
-            packets::send(&self.session, &Packet::Pubrel(pid));
+        for id in self.held_releases.drain(..) {
+            self.session.send(&ack(PUBREL, id, &[]));
         }
         for (envelope, message) in self.held.drain(..) {
             envelope.send(&self.session, &message.topic, &message.payload);
@@ -307,23 +322,39 @@ impl Deliveries {
         Ok(())
     }
 
-    fn save(&mut self, filters: Option<Vec<Filter>>) -> Answering<Answer> {
+    fn progress_to_save(&mut self) -> Progress {
         self.progress.positions = self.subscription.positions();
         self.saved = self.progress.clone();
-        self.stored.change(Change::Save { progress: self.progress.clone(), filters })
+        self.progress.clone()
     }
 
-    /// If such a save fails, messages with QoS 1 may come again.
+    fn save(&mut self) -> Answering<Answer> {
+        let progress = self.progress_to_save();
+        self.stored.change(Change::Save { progress, filters: None })
+    }
+
+    /// If such a save fails, messages with QoS 0 and 1 may come again.
     pub fn save_in_background(&mut self) {
         let has_moved = !self.filters.is_empty() && self.subscription.positions() != self.saved.positions;
         if self.is_stored && (has_moved || self.progress != self.saved) {
-            drop(self.save(None));
+            drop(self.save());
         }
     }
 }
 
-impl Drop for Deliveries {
-    fn drop(&mut self) {
-        self.save_in_background();
+fn bytes_of(filter: &Filter) -> usize {
+    20 + filter.text.len() + 8 * filter.since.len()
+}
+
+fn add_keys(subscription: &mut Subscription, filter: &str) -> Result<()> {
+    let keys = topics::keys(filter);
+    for (at, key) in keys.iter().enumerate() {
+        let added = subscription.add_filter(key.clone());
+        added.inspect_err(|_| keys[..at].iter().for_each(|key| subscription.remove_filter(key)))?;
     }
+    Ok(())
+}
+
+fn of_retained(Message { topic, payload, qos, .. }: Message) -> Rc<Outgoing> {
+    Rc::new(Outgoing::new(topic, payload.into(), qos))
 }

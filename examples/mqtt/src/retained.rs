@@ -16,6 +16,9 @@ const PAGE_BYTES: usize = 16 << 10;
 pub struct RetainedMessages {
     by_topic: BTreeMap<String, (Author, Message)>,
     bytes: usize,
+    /// When each was set, unless that was by a will. Version 2 saves this apart.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub set_at_ms: BTreeMap<String, i64>,
 }
 
 #[derive(Archive, Serialize)]
@@ -33,8 +36,16 @@ pub struct Page {
 }
 
 impl RetainedMessages {
+    pub fn is_will(&self, topic: &str) -> bool {
+        !self.set_at_ms.contains_key(topic) && self.by_topic.contains_key(topic)
+    }
+
+    pub fn is_set_by_another(&self, topic: &str, author: &Author, since_ms: i64) -> bool {
+        self.set_at_ms.get(topic).is_some_and(|at_ms| *at_ms >= since_ms) && self.by_topic[topic].0 != *author
+    }
+
     /// An empty payload deletes. Returns `false` if there is no room.
-    pub fn set(&mut self, author: Author, message: Message) -> bool {
+    pub fn set(&mut self, author: Author, message: Message, at_ms: Option<i64>) -> bool {
         let size =
             |author: &Author, of: &Message| author.client.len() + 2 * of.topic.len() + of.payload.len() + 256;
         let old = self.by_topic.get(&message.topic);
@@ -46,11 +57,16 @@ impl RetainedMessages {
         if message.payload.is_empty() {
             self.bytes = others;
             self.by_topic.remove(&message.topic);
+            self.set_at_ms.remove(&message.topic);
             return true;
         }
         let bytes = others + size(&author, &message);
         if bytes <= BYTES_MAX {
             self.bytes = bytes;
+            match at_ms {
+                Some(at_ms) => self.set_at_ms.insert(message.topic.clone(), at_ms),
+                None => self.set_at_ms.remove(&message.topic),
+            };
             self.by_topic.insert(message.topic.clone(), (author, message));
         }
         bytes <= BYTES_MAX

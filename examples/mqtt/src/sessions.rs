@@ -1,23 +1,30 @@
 //! The replicated state: who is connected, and what a session needs to go on at any node. A session belongs to the
-//! partition of its client id. Every publish passes through here, so a connection that was replaced publishes nothing.
+//! partition of its client id.
+//!
+//! Logs and snapshots of version 1 still have to give the same state, answers and records as they did.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 
 use highwater::service::{
-    Address, Answering, Emit, Lookup, LookupFn, Pushing, Service, ServiceHandle, Step, partition,
+    Address, Answering, Lookup, LookupFn, Pushing, Service, ServiceHandle, Step, partition,
 };
 use rkyv::rancor::{Error as CodecError, Panic, ResultExt as _};
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::MESSAGES;
-use crate::commands::{Answer, ArchivedCommand, Author, Change, Command, Filter, Message, Progress, Resumed};
+use crate::commands::{
+    Answer, ArchivedChange, ArchivedCommand, Author, Change, Command, Filter, Joined, Message, Origin, Post,
+    Progress, Resumed,
+};
 use crate::retained::{ArchivedSearch, Page, RetainedMessages, Search};
+use crate::{MESSAGES, records, topics};
 
 const SESSIONS_MAX: usize = 100_000;
 /// A session ends when its client has been away for as long as a topic keeps records by default.
 const EXPIRY_MS: i64 = 7 * 24 * 3600 * 1000;
+/// How long it can take to notice that a node has died: the addresses' timeout, also anew after an election.
+const LOST_MS_MAX: i64 = 30_000;
 
 #[derive(Archive, Serialize, Deserialize, Default)]
 struct StoredSession {
@@ -41,19 +48,24 @@ pub struct Sessions {
 }
 
 impl Sessions {
+    /// Gives the session to a new connection. Returns what that goes on with.
     fn connect(
         &mut self,
         step: &mut Step<'_, Self>,
         address: Address,
         client: String,
-        is_clean: bool,
+        (is_clean, is_forced): (bool, bool),
         will: Option<Message>,
-    ) -> Answer {
+    ) -> Result<Joined, Answer> {
         if !step.is_open(address) {
-            return Answer::Fenced;
+            return Err(Answer::Fenced);
         }
-        if let Some(earlier) = self.by_client.get(&client).and_then(|session| session.address) {
+        if let Some(&StoredSession { address: Some(earlier), published, .. }) = self.by_client.get(&client) {
             step.push(earlier, &());
+            if !is_forced {
+                return Err(Answer::Busy(published as u32));
+            }
+            self.publish_will(step, earlier, false);
             self.closed(step, earlier);
         }
         let known = self.by_client.remove(&client);
@@ -61,11 +73,11 @@ impl Sessions {
             self.away.remove(&known.epoch);
             step.cancel(known.epoch);
         } else if self.by_client.len() >= SESSIONS_MAX {
-            return Answer::Full;
+            return Err(Answer::Full);
         }
         let kept = known.filter(|_| !is_clean);
         let (epoch, was_present) = (step.offset(), kept.is_some());
-        let session = StoredSession {
+        let mut session = StoredSession {
             epoch,
             address: Some(address),
             published: 0,
@@ -73,15 +85,22 @@ impl Sessions {
             will,
             ..kept.unwrap_or_default()
         };
-        let resumed = Resumed {
-            epoch,
-            was_present,
-            filters: session.filters.clone(),
-            progress: session.progress.clone(),
+        if step.version() > 1 {
+            topics::sort(&mut session.filters);
+        }
+        let joined = Joined {
+            resumed: Resumed {
+                epoch,
+                was_present,
+                filters: session.filters.clone(),
+                progress: session.progress.clone(),
+            },
+            unreleased: session.unreleased.clone(),
+            is_emitting: step.is_emitting(MESSAGES),
         };
         self.connected.insert(address, client.clone());
         self.by_client.insert(client, session);
-        Answer::Connected(Box::new(resumed))
+        Ok(joined)
     }
 
     fn change(&mut self, step: &mut Step<'_, Self>, address: Address, change: Change) -> Answer {
@@ -89,13 +108,20 @@ impl Sessions {
         else {
             return Answer::Fenced;
         };
+        let mut publish = |number, message: &Message, id: Option<u16>, origin| {
+            if number != session.published + 1 {
+                return Answer::Fenced;
+            }
+            session.published = number;
+            if id.is_none_or(|id| session.unreleased.insert(id)) {
+                records::emit(step, message, origin);
+            }
+            Answer::Done
+        };
         match change {
-            Change::Publish { number, .. } if number != session.published + 1 => return Answer::Fenced,
-            Change::Publish { number, message, id } => {
-                session.published = number;
-                if id.is_none_or(|id| session.unreleased.insert(id)) {
-                    emit(step, &message);
-                }
+            Change::Publish { number, message, id } => return publish(number, &message, id, None),
+            Change::Post(ref post) => {
+                return publish(post.number, &post.message, post.id, Some(&post.origin));
             }
             Change::Release { id } => _ = session.unreleased.remove(&id),
             Change::Save { progress, filters } => {
@@ -104,53 +130,102 @@ impl Sessions {
                     session.filters = filters;
                 }
             }
+            Change::EditFilters { progress, added, removed } => {
+                session.progress = progress;
+                added.into_iter().for_each(|filter| topics::insert(&mut session.filters, filter));
+                removed.iter().for_each(|filter| _ = topics::remove(&mut session.filters, filter));
+            }
             Change::DiscardWill => session.will = None,
+            Change::PublishWill => self.publish_will(step, address, false),
         }
         Answer::Done
     }
+
+    /// A connection that `is_lost` with its node has been dead for a while, and its device may be back under a new id.
+    /// The partition of the will's topic then decides whether the will is out of date.
+    fn publish_will(&mut self, step: &mut Step<'_, Self>, address: Address, is_lost: bool) {
+        let client = &self.connected[&address];
+        let session = self.by_client.get_mut(client).expect("a connection has a session");
+        let Some(will) = session.will.take() else { return };
+        let is_published = !(is_lost && will.retain && step.version() > 1);
+        if is_published {
+            emit_will(step, &will);
+        }
+        if will.retain {
+            let (author, topic) =
+                (Author { client: client.clone(), epoch: session.epoch }, will.topic.clone());
+            let dead_since_ms = step.time_ms() - if is_lost { LOST_MS_MAX } else { 0 };
+            match step.version() {
+                1 => step.send(topic, &Command::Retain(author, will)),
+                _ => step.send(topic, &Command::Will { author, will, dead_since_ms, is_published }),
+            }
+        }
+    }
 }
 
-/// All messages of a client go to one partition, so they keep their order across topics.
-fn emit(step: &mut Step<'_, Sessions>, message: &Message) {
-    let qos = [b'0' + message.qos.min(2)];
-    let record =
-        Emit::new(&message.payload).key(&message.topic).header("qos", &qos).partition(step.partition());
-    step.emit_record(MESSAGES, record);
+fn emit_will(step: &mut Step<'_, Sessions>, will: &Message) {
+    let origin = Origin { received_us: step.time_ms() * 1000, bridge: None };
+    records::emit(step, will, Some(&origin).filter(|_| step.version() > 1));
 }
 
 impl Service for Sessions {
     type Command = Command;
     type Query = ();
     type Answer = Answer;
+    const VERSION: u32 = 2;
+    const EMIT_BYTES_MAX: usize = 8 << 20;
     const LOOKUP: Option<LookupFn<Self>> = Some(LookupFn::new());
 
-    fn apply(&mut self, step: &mut Step<'_, Self>, command: &ArchivedCommand) -> Answer {
-        match rkyv::deserialize::<Command, Panic>(command).always_ok() {
-            Command::Connect { address, client, is_clean, will } => {
-                self.connect(step, address, client, is_clean, will)
-            }
-            Command::Change(address, change) => self.change(step, address, change),
-            Command::Retain(author, message) => {
-                if self.retained.set(author, message) {
-                    Answer::Done
-                } else {
-                    Answer::Full
-                }
-            }
+    fn since(command: &ArchivedCommand) -> u32 {
+        use ArchivedChange::{DiscardWill, Publish, Release, Save};
+        match command {
+            ArchivedCommand::Connect { .. } | ArchivedCommand::Retain(..) => 1,
+            ArchivedCommand::Change(_, Publish { .. } | Release { .. } | Save { .. } | DiscardWill) => 1,
+            _ => 2,
         }
     }
 
-    /// The connection has ended, or its node has.
-    fn closed(&mut self, step: &mut Step<'_, Self>, address: Address) {
-        let Some(client) = self.connected.remove(&address) else { return };
-        let mut session = self.by_client.remove(&client).expect("a connection has a session");
-        if let Some(will) = session.will.take() {
-            emit(step, &will);
-            if will.retain {
-                let author = Author { client: client.clone(), epoch: session.epoch };
-                step.send(will.topic.clone(), &Command::Retain(author, will));
+    fn apply(&mut self, step: &mut Step<'_, Self>, command: &ArchivedCommand) -> Answer {
+        match rkyv::deserialize::<Command, Panic>(command).always_ok() {
+            Command::Connect { address, client, is_clean, will } => self
+                .connect(step, address, client, (is_clean, true), will)
+                .map_or_else(|refusal| refusal, |joined| Answer::Connected(Box::new(joined.resumed))),
+            Command::Join { address, client, is_clean, is_forced, will } => self
+                .connect(step, address, client, (is_clean, is_forced), will)
+                .map_or_else(|refusal| refusal, |joined| Answer::Joined(Box::new(joined))),
+            Command::Change(address, change) => self.change(step, address, change),
+            Command::Retain(author, message) => {
+                let at_ms = (step.version() > 1).then(|| step.time_ms());
+                let could_overtake =
+                    at_ms.is_some() && step.is_emitting(MESSAGES) && self.retained.is_will(&message.topic);
+                match self.retained.set(author, message, at_ms) {
+                    false => Answer::Full,
+                    true if could_overtake => Answer::Busy(0),
+                    true => Answer::Done,
+                }
             }
+            Command::Will { author, will, dead_since_ms, is_published } => {
+                if !self.retained.is_set_by_another(&will.topic, &author, dead_since_ms) {
+                    if !is_published {
+                        emit_will(step, &will);
+                    }
+                    self.retained.set(author, will, None);
+                }
+                Answer::Done
+            }
+            Command::CheckEmitted if step.is_emitting(MESSAGES) => Answer::Busy(0),
+            Command::CheckEmitted => Answer::Done,
         }
+    }
+
+    /// The connection has ended. If it has left its will, its node has ended too.
+    fn closed(&mut self, step: &mut Step<'_, Self>, address: Address) {
+        if !self.connected.contains_key(&address) {
+            return;
+        }
+        self.publish_will(step, address, true);
+        let client = self.connected.remove(&address).expect("it was just seen");
+        let session = self.by_client.remove(&client).expect("a connection has a session");
         if !session.is_clean {
             step.schedule(session.epoch, step.time_ms() + EXPIRY_MS);
             self.away.insert(session.epoch, client.clone());
@@ -168,19 +243,32 @@ impl Service for Sessions {
         Answer::Done
     }
 
-    fn save(&self, _version: u32, out: &mut dyn Write) -> io::Result<()> {
+    fn save(&self, version: u32, out: &mut dyn Write) -> io::Result<()> {
+        if version > 1 {
+            let times = rkyv::to_bytes::<CodecError>(&self.retained.set_at_ms).map_err(io::Error::other)?;
+            out.write_all(&(times.len() as u64).to_le_bytes())?;
+            out.write_all(&times)?;
+        }
         out.write_all(&rkyv::to_bytes::<CodecError>(self).map_err(io::Error::other)?)
     }
 
-    fn load(_version: u32, saved: &mut dyn Read) -> io::Result<Self> {
-        let mut bytes: AlignedVec = AlignedVec::new();
-        bytes.extend_from_reader(saved)?;
-        rkyv::from_bytes::<Self, CodecError>(&bytes).map_err(io::Error::other)
+    fn load(version: u32, saved: &mut dyn Read) -> io::Result<Self> {
+        let (mut len, mut times, mut rest) = ([0; 8], <AlignedVec>::new(), <AlignedVec>::new());
+        let mut set_at_ms = BTreeMap::new();
+        if version > 1 {
+            saved.read_exact(&mut len)?;
+            times.extend_from_reader(&mut (&mut *saved).take(u64::from_le_bytes(len)))?;
+            set_at_ms = rkyv::from_bytes::<_, CodecError>(&times).map_err(io::Error::other)?;
+        }
+        rest.extend_from_reader(saved)?;
+        let mut this = rkyv::from_bytes::<Self, CodecError>(&rest).map_err(io::Error::other)?;
+        this.retained.set_at_ms = set_at_ms;
+        Ok(this)
     }
 }
 
 impl Pushing for Sessions {
-    /// Tells a connection that another has taken its session.
+    /// Tells a connection that another wants its session.
     type Push = ();
 }
 
@@ -198,10 +286,20 @@ impl Lookup for Sessions {
 pub struct SessionLink {
     pub service: ServiceHandle<Sessions>,
     pub address: Address,
+    /// That of the session's partition when the connection began.
+    pub version: u32,
 }
 
 impl SessionLink {
     pub fn change(&self, change: Change) -> Answering<Answer> {
         self.service.call(partition(self.address.partition()), &Command::Change(self.address, change))
+    }
+
+    pub fn publish(&self, number: u64, mut post: Box<Post>) -> Answering<Answer> {
+        post.number = number;
+        match self.version {
+            1 => self.change(Change::Publish { number, message: post.message, id: post.id }),
+            _ => self.change(Change::Post(post)),
+        }
     }
 }
