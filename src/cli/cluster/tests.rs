@@ -90,6 +90,21 @@ fn cluster() -> Value {
 }
 
 #[test]
+fn the_status_names_a_host_or_a_rack_on_which_everything_depends() {
+    let said = |racks: [&str; 3], hosts: &[Vec<u32>]| {
+        let status = json!({"nodes": racks.map(|rack| json!({"rack": rack}))});
+        serde_json::from_value::<super::ClusterStatus>(status).unwrap().render_outages(&[], hosts)
+    };
+    assert_eq!(said(["a", "b", "c"], &[]), "no single node or rack would stop anything\n");
+    assert_eq!(said(["a", "a", "a"], &[]), "losing rack a would stop everything: all nodes are in it\n");
+    assert_eq!(
+        said(["a", "b", "c"], &[vec![1, 3]]),
+        "losing one host would stop everything: the voters 1,3 run on it\n\
+         apart from that, no single node or rack would stop anything\n"
+    );
+}
+
+#[test]
 fn the_status_is_a_table_of_all_nodes() {
     let text = run(&ClusterCommand::Status(admin(false)), &mut Script::new(&[("/cluster", 200, cluster())]))
         .unwrap();
