@@ -211,14 +211,16 @@ def start(binary, home, count):
 
 
 def run(count, cases, home, options):
-    """Returns whether all pass. They share their nodes until one fails."""
+    """Returns whether all pass. They share their nodes until one fails. Nodes that do not come up end the run."""
     fleet, is_ok = None, True
     try:
         for case in cases:
             name, began = case.__name__ + (f" on {count} nodes" if count > 1 else ""), time.monotonic()
             fleet = fleet or start(options.binary, pathlib.Path(tempfile.mkdtemp(dir=home)), count)
+            is_up = False
             try:
                 fleet.settle()
+                is_up = True
                 said = case(fleet, options)
                 fleet.check_alive()
                 print(f"ok      mqtt {name} ({time.monotonic() - began:.1f} s) {said or ''}", flush=True)
@@ -229,6 +231,8 @@ def run(count, cases, home, options):
                 print(f"FAILED  mqtt {name}, seed {options.seed}: {why}", flush=True)
                 fleet.close()
                 fleet, is_ok = None, False
+                if not is_up:
+                    break
     except KeyboardInterrupt:
         traceback.print_exc()
         is_ok = False
