@@ -1,10 +1,12 @@
 //! One publisher and many subscribers with QoS 1 and persistent sessions, all unmodified rumqttc clients on one thread.
 //!
-//! `mqtt-load PORT SUBSCRIBERS SECONDS RATE` prints the deliveries a second and their latencies as JSON. Latency counts
-//! from when a message was due. With the rate 0, one is due whenever fewer than `WINDOW` have yet to reach everybody.
+//! `mqtt-load PORT SUBSCRIBERS SECONDS RATE WINDOW TOPICS RETAIN` prints the deliveries a second and their latencies as
+//! JSON. Latency counts from when a message was due. With the rate 0, one is due whenever fewer than `WINDOW` have yet to
+//! reach everybody. The messages take `TOPICS` topics in turn, and `RETAIN` is `true` or `false`.
 
 use std::cell::RefCell;
 use std::error::Error;
+use std::num::NonZeroU32;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -13,10 +15,19 @@ use rumqttc::{AsyncClient, Event, EventLoop, MqttOptions, Packet, QoS};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, LocalSet};
 
-const WINDOW: u32 = 100;
+const REQUESTS_MAX: usize = 100;
 const PAYLOAD_BYTES: usize = 100;
 
 type BenchResult<T = ()> = Result<T, Box<dyn Error>>;
+
+struct Load {
+    subscribers: u32,
+    time: Duration,
+    rate: u32,
+    window: NonZeroU32,
+    topics: NonZeroU32,
+    retain: bool,
+}
 
 struct DeliveryTally {
     /// For each message, when it was due and how many subscribers lack it.
@@ -28,7 +39,7 @@ struct DeliveryTally {
 async fn connect(port: u16, id: String) -> BenchResult<(AsyncClient, EventLoop)> {
     let mut options = MqttOptions::new(id, "127.0.0.1", port);
     options.set_clean_session(false);
-    let (client, mut events) = AsyncClient::new(options, WINDOW as usize);
+    let (client, mut events) = AsyncClient::new(options, REQUESTS_MAX);
     events.network_options.set_tcp_nodelay(true);
     events.network_options.set_connection_timeout(60);
     events.poll().await?;
@@ -50,13 +61,15 @@ async fn receive(_client: AsyncClient, mut events: EventLoop, tally: Rc<Delivery
     }
 }
 
-async fn run(port: u16, subscribers: u32, time: Duration, rate: u32) -> BenchResult {
-    let (latencies_us, window) = (RefCell::new(Histogram::new(3)?), Semaphore::new(WINDOW as usize));
+async fn run(port: u16, load: Load) -> BenchResult {
+    let Load { subscribers, time, rate, window: under_way, topics, retain } = load;
+    let filter = if topics.get() == 1 { "load/0" } else { "load/+" };
+    let (latencies_us, window) = (RefCell::new(Histogram::new(3)?), Semaphore::new(under_way.get() as usize));
     let tally = Rc::new(DeliveryTally { messages: RefCell::default(), latencies_us, window });
     let mut clients = JoinSet::new();
     for number in 0..subscribers {
         let (client, mut events) = connect(port, format!("subscriber-{number}")).await?;
-        client.subscribe("load", QoS::AtLeastOnce).await?;
+        client.subscribe(filter, QoS::AtLeastOnce).await?;
         while !matches!(events.poll().await?, Event::Incoming(Packet::SubAck(_))) {}
         clients.spawn_local(receive(client, events, Rc::clone(&tally)));
     }
@@ -73,9 +86,9 @@ async fn run(port: u16, subscribers: u32, time: Duration, rate: u32) -> BenchRes
             tally.messages.borrow_mut().push((scheduled.unwrap_or_else(Instant::now), subscribers));
             let mut payload = (number as usize).to_le_bytes().to_vec();
             payload.resize(PAYLOAD_BYTES, b'x');
-            publisher.publish("load", QoS::AtLeastOnce, false, payload).await?;
+            publisher.publish(format!("load/{}", number % topics), QoS::AtLeastOnce, retain, payload).await?;
         }
-        BenchResult::Ok(tally.window.acquire_many(WINDOW).await?)
+        BenchResult::Ok(tally.window.acquire_many(under_way.get()).await?)
     };
     tokio::select! {
         published = publish => drop(published?),
@@ -90,9 +103,17 @@ async fn run(port: u16, subscribers: u32, time: Duration, rate: u32) -> BenchRes
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> BenchResult {
-    let [_, port, subscribers, seconds, rate] = &Vec::from_iter(std::env::args())[..] else {
-        return Err("usage: mqtt-load PORT SUBSCRIBERS SECONDS RATE".into());
+    let [_, port, subscribers, seconds, rate, window, topics, retain] = &Vec::from_iter(std::env::args())[..]
+    else {
+        return Err("usage: mqtt-load PORT SUBSCRIBERS SECONDS RATE WINDOW TOPICS RETAIN".into());
     };
-    let time = Duration::try_from_secs_f64(seconds.parse()?)?;
-    LocalSet::new().run_until(run(port.parse()?, subscribers.parse()?, time, rate.parse()?)).await
+    let load = Load {
+        subscribers: subscribers.parse()?,
+        time: Duration::try_from_secs_f64(seconds.parse()?)?,
+        rate: rate.parse()?,
+        window: window.parse()?,
+        topics: topics.parse()?,
+        retain: retain.parse()?,
+    };
+    LocalSet::new().run_until(run(port.parse()?, load)).await
 }
