@@ -49,7 +49,7 @@ pub use self::offsets::Offsets;
 pub use self::restore::{Consent, Restore, TopicRestore};
 pub use self::scrub::{Findings, Hole, Scope};
 
-/// A request to the bucket has ended within this time, or never takes effect.
+/// A request that has failed or was dropped takes effect within this time, or never.
 pub const REQUEST_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Why something cannot be done now. The text never holds a credential.
@@ -98,8 +98,8 @@ pub trait World: 'static {
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
     async fn sleep(&self, time: Duration);
 
-    /// Never replaces an object, but fails with [`Fault::Exists`].
-    /// A failed request may have taken effect, or do so within [`REQUEST_TIME_MAX`].
+    /// Never replaces an object, but fails with [`Fault::Exists`]. It may take as long as the link needs.
+    /// A request that fails or is dropped may have taken effect, or do so within [`REQUEST_TIME_MAX`].
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Fault>;
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Fault>;
     /// Returns the names and sizes of the objects below a folder.
@@ -117,6 +117,11 @@ pub trait World: 'static {
     /// Returns the offsets of the groups that this node coordinates.
     async fn offsets(&self) -> Offsets;
     fn disk_free_bytes(&self) -> Option<u64>;
+
+    /// How many objects of this size are worth uploading at once over the present link. By default there is no limit.
+    fn parallel_uploads(&self, _object_bytes: u64) -> usize {
+        usize::MAX
+    }
 
     async fn size(&self, name: &str) -> Result<u64, Fault> {
         Ok(self.get(name, None).await?.len() as u64)

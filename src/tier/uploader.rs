@@ -5,12 +5,13 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select};
 use futures_util::stream::FuturesUnordered;
 use highwater_metadata::image::Image;
 use highwater_metadata::tiers::{Change, Folder, Garbage, ITEMS_MAX, Intent, Part};
@@ -23,11 +24,13 @@ use highwater_shards::time::Instant;
 use crate::format::{ObjectLabel, ObjectWriter, object_name};
 use crate::monitor::TierActivity;
 use crate::sort;
-use crate::{Fault, Tier, World};
+use crate::{Fault, REQUEST_TIME_MAX, Tier, World};
 
 const SURVEY_EVERY: Duration = Duration::from_millis(250);
 /// Objects that are not full are this far apart at least, because each request costs money.
 const PARTIAL_UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
+/// A long upload asks this often whether the controller has aborted it.
+const CONFIRM_EVERY: Duration = Duration::from_secs(60);
 /// A shard reads this much in one turn.
 const READ_BYTES: u32 = 256 * 1024;
 /// A fetch takes several whole chunks, so that nothing has to be kept for the next one.
@@ -171,7 +174,9 @@ impl<W: World> Tier<W> {
         // A restore could not tell where a history begins if its second object could arrive without the first.
         let first = waiting[0].1;
         let has_begun = image.history(first.partition).is_some_and(|(_, history)| !history.spans.is_empty());
-        let objects = if has_begun { ((first.bytes / full) as usize).clamp(1, room) } else { 1 };
+        // A job commits nothing until all its objects have arrived, so it takes no more than the link carries at once.
+        let objects_max = if has_begun { room.min(self.world.parallel_uploads(full)) } else { 1 };
+        let objects = ((first.bytes / full) as usize).min(objects_max).max(1);
         let partitions = waiting.into_iter().map(|(_, of)| of).collect();
         Some(UploadJob {
             topic,
@@ -283,8 +288,9 @@ impl<W: World> Tier<W> {
         let begun =
             self.world.image().tiers.intents.iter().find(|(_, of)| **of == intent).map(|(object, _)| *object);
         let object = begun.ok_or_else(|| Fault::Other("the controller has aborted an upload".into()))?;
-        let len = bytes.len() as u64;
-        let created = self.create(&object_name(job.folder, object), bytes).await;
+        let (name, len) = (object_name(job.folder, object), bytes.len() as u64);
+        let (create, watch) = (pin!(self.create(&name, bytes)), pin!(self.watch_intent(object)));
+        let (created, _) = select(create, watch).await.factor_first();
         if let Err(Fault::Exists(_)) = created {
             self.has_skipped.set(false);
             while self.disown(job.folder, object).await.is_err() {
@@ -294,6 +300,27 @@ impl<W: World> Tier<W> {
         created?;
         self.monitor.borrow_mut().status.uploaded_bytes += len;
         Ok(object)
+    }
+
+    /// Fails once an upload is aborted, or cannot be confirmed. It never succeeds.
+    ///
+    /// The object of an aborted upload is last deleted after twice [`REQUEST_TIME_MAX`], and must not arrive later. Two
+    /// rounds take at most half of that, which leaves the other half to the request that is then dropped.
+    async fn watch_intent(&self, object: u64) -> Result<(), Fault> {
+        loop {
+            let round = async {
+                self.world.sleep(CONFIRM_EVERY).await;
+                while self.catch_up().await.is_err() {
+                    self.world.sleep(self.retry_time()).await;
+                }
+            };
+            if self.within(REQUEST_TIME_MAX / 2, round).await.is_none() {
+                return Err(Fault::Other("the controller does not answer".into()));
+            }
+            if !self.world.image().tiers.intents.contains_key(&object) {
+                return Err(Fault::Other("the controller has aborted an upload".into()));
+            }
+        }
     }
 
     /// Ends an upload without deleting the object of its number, which may be somebody else's.

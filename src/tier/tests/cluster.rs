@@ -4,6 +4,7 @@ use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use highwater_metadata::apply::Outcome;
@@ -117,6 +118,8 @@ pub struct Cluster {
     pub is_bucket_away: bool,
     /// The bucket takes no object with this in its name.
     pub refuses: Option<&'static str>,
+    /// How long the link takes for an object with records. A slow link is worth one upload at a time.
+    pub slow_upload: Option<Duration>,
 }
 
 impl Cluster {

@@ -18,8 +18,8 @@ use highwater_shards::mail::tier::TierJob;
 
 use self::cluster::NODES;
 use self::driver::{Driver, SECOND, read};
-use crate::World as _;
 use crate::format::TOPICS;
+use crate::{REQUEST_TIME_MAX, World as _};
 
 const BYTES: (&str, &str) = ("retention.bytes", "20000");
 
@@ -88,6 +88,36 @@ fn a_deposed_leader_leaves_no_orphan_and_its_successor_goes_on_where_the_history
         driver.sim.executor.run(SECOND / 1000 * ms);
         driver.cut_off(NODES[0], true);
         driver.run(4 * SECOND, 100);
+        driver.finish();
+    }
+}
+
+/// Returns a cluster whose first node has begun an upload that takes four times [`REQUEST_TIME_MAX`].
+fn uploading_slowly() -> (Driver, PartitionId) {
+    let (mut driver, partition) = loaded(&[], 4);
+    driver.sim.cluster().slow_upload = Some(4 * REQUEST_TIME_MAX);
+    driver.run(20 * SECOND, 100);
+    (driver, partition)
+}
+
+#[test]
+fn a_slow_link_gets_all_the_time_that_it_needs_for_one_object_after_the_other() {
+    let (driver, partition) = uploading_slowly();
+    let before = driver.history(partition).end();
+    driver.sim.executor.run(4 * REQUEST_TIME_MAX);
+    assert!(driver.history(partition).end() > before);
+    assert_eq!((driver.sim.cluster().image.tiers.intents.len(), driver.problem()), (1, String::new()));
+}
+
+#[test]
+fn a_slow_upload_that_is_aborted_does_not_arrive_after_its_last_deletion() {
+    for is_back_soon in [false, true] {
+        let (mut driver, _) = uploading_slowly();
+        driver.sim.cluster().slow_upload = None;
+        driver.cut_off(NODES[0], true);
+        driver.run(10 * SECOND, 0);
+        driver.cut_off(NODES[0], !is_back_soon);
+        driver.sim.executor.run(4 * REQUEST_TIME_MAX);
         driver.finish();
     }
 }

@@ -17,6 +17,7 @@ use highwater_shards::mail::{Answer, Op, PartitionError, ReadOut};
 use highwater_shards::time::Instant;
 
 use super::cluster::{Cluster, Sim};
+use crate::format::TOPICS;
 use crate::{Fault, Listed, Offsets, REQUEST_TIME_MAX, World};
 
 pub struct FaultyWorld(pub Rc<Sim>, pub NodeId);
@@ -80,8 +81,16 @@ impl World for FaultyWorld {
         if self.0.cluster().refuses.is_some_and(|part| name.contains(part)) {
             return Err(Fault::Other("it is full".into()));
         }
+        let slow_upload = self.0.cluster().slow_upload;
+        if let Some(time) = slow_upload.filter(|_| name.starts_with(TOPICS)) {
+            self.sleep(time).await;
+        }
         let name = name.to_owned();
         self.request(move |cluster| cluster.put(&name, &bytes)).await?
+    }
+
+    fn parallel_uploads(&self, _: u64) -> usize {
+        self.0.cluster().slow_upload.map_or(usize::MAX, |_| 1)
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Fault> {
