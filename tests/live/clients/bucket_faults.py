@@ -7,8 +7,9 @@ import json
 import shutil
 import subprocess
 import threading
+import time
 
-from bucket_case import KEPT, OFF_DISK, Case, main, numbers_in
+from bucket_case import KEPT, OFF_DISK, Case, Tiered, main, numbers_in
 from confluent_kafka import KafkaError, TopicPartition
 from mock_s3 import Request
 
@@ -209,6 +210,84 @@ def other_stores(case: Case) -> None:
     old.await_log("another region")
 
 
+def locked_object(case: Case) -> None:
+    """A deleted topic has more objects than the requests hold that are sent at once, and its first one is locked."""
+    old, s3 = case.found("old"), case.s3
+    old.fill(range(100), KEPT)
+    first = s3.names()[0]
+    s3.locked.add(first)
+    for number in range(21_000):
+        s3.put(f"{first}-{number}", b"", False)
+    # One listing must do, because objects that have expired are deleted by name, and in the same order each time.
+    s3.refuse = lambda request: (500, "InternalError") if request.name.startswith("topics") and f"{first}-0" in s3.deleted else None
+    old.delete("t")
+    old.until("the deletion of the others", lambda: s3.names() == [first])
+    old.await_log("objects are locked")
+    s3.locked, s3.refuse = set(), lambda _: None
+    old.until("the deletion of the last", lambda: not s3.names())
+
+
+def deletions_not_found(case: Case) -> None:
+    """A proxy answers 404 to every deletion, and then only to DeleteObjects."""
+    s3 = case.s3
+    s3.refuse = lambda request: (404, "NotFound") if request.verb == "DELETE" else None
+    old = case.found("old")
+    old.fill(range(100), KEPT)
+    old.delete("t")
+    old.await_log("answers NotFound to a request to delete")
+    s3.refuse = lambda request: (404, "NotFound") if request.command == "POST" else None
+    old.until("the deletion", lambda: not s3.names() and not old.metric(1, "bucket_has_problem"))
+
+
+def backlog(case: Case, object_megabytes: int, objects: int) -> tuple[Tiered, int]:
+    """Returns a cluster with the records for so many objects in one partition, which it now begins to upload, and their number."""
+    old = case.found("old", object_bytes=f"{object_megabytes}MiB", interval_ms=1000, scrub_bytes_per_second=0)
+    old.fill(range(1))
+    old.alter("t", "segment.bytes", 8 << 20)
+    case.s3.refuse = lambda request: (503, "SlowDown") if request.name.startswith("owners") else None
+    old.await_log("limits the rate")
+    old.write(old.producer({"batch.size": 200_000}), "t", [(None, bytes(50_000))] * (records := object_megabytes * objects * 21), 0, 200)
+    case.s3.refuse = lambda _: None
+    return old, records
+
+
+def narrow_link(case: Case) -> None:
+    """Large uploads do not all begin before the link has carried one."""
+    begun, is_open = set(), threading.Event()
+
+    def carry(request: Request, _: int) -> None:
+        if int(request.headers.get("Content-Length", 0)) > 1 << 20:
+            begun.add(request.path)
+            is_open.wait()
+
+    case.s3.carry = carry
+    old, _ = backlog(case, 2, 8)
+    old.until("an upload", lambda: begun)
+    case.await_rounds(old, 2)
+    assert len(begun) <= 2, f"{len(begun)} uploads share the link"
+    is_open.set()
+    old.await_uploads(is_off_disk=False)
+
+
+def slow_link(case: Case) -> None:
+    """At 2 Mbit/s, an object takes more than a minute in either direction. Nothing is sent twice."""
+    link, carried = threading.Lock(), {"PUT": 0, "GET": 0}
+
+    def carry(request: Request, size: int) -> None:
+        if request.path.startswith("/b/topics/"):
+            with link:
+                time.sleep(size / 250_000)
+                carried[request.command] += size
+
+    case.s3.carry = carry
+    old, records = backlog(case, 16, 2)
+    old.patience_s *= 2
+    old.await_uploads()
+    assert len(old.read("t")) == records + 1
+    print(f"        the link has carried {carried} bytes for {records * 50_000}")
+    assert max(carried.values()) <= 1.1 * records * 50_000
+
+
 def secrets(case: Case) -> None:
     file = case.home / "node.yaml"
     for key, url in [("url", "s3://me:hunter2@b"), ("endpoint", "http://127.0.0.1:1/?sig=hunter2")]:
@@ -316,5 +395,5 @@ def release(case: Case) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--from", dest="before", help="the program of an earlier release, for the cases that need one")
-    usual = [gap, restored_node, manifests, claims, credentials, other_stores, secrets]
-    main(parser, usual, [hole, survivor, replay, replay_1, replay_200, replay_release, undo, long_restore, each_object, release])
+    usual = [gap, restored_node, manifests, claims, credentials, other_stores, locked_object, deletions_not_found, narrow_link, secrets]
+    main(parser, usual, [hole, survivor, replay, replay_1, replay_200, replay_release, undo, slow_link, long_restore, each_object, release])

@@ -1,4 +1,4 @@
-"""The least of S3 on loopback. It keeps its objects in memory, notes what harms them, and can refuse, delay and repeat."""
+"""The least of S3 on loopback. It keeps its objects in memory, notes what harms them, and can refuse, delay, throttle and repeat."""
 
 import base64
 import hashlib
@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 Refusal = tuple[int, str] | None
+PIECE_BYTES = 1 << 16
 
 
 class MockS3(http.server.ThreadingHTTPServer):
@@ -28,6 +29,10 @@ class MockS3(http.server.ThreadingHTTPServer):
         # No write fails twice, so that a client's retries always suffice.
         self.failed: set[tuple[str, ...]] = set()
         self.refuse: Callable[[Request], Refusal] = lambda _: None
+        # No deletion removes these.
+        self.locked: set[str] = set()
+        # Is called before each piece of a body crosses the link in either direction, and may take its time.
+        self.carry: Callable[[Request, int], None] = lambda *_: None
         self.home, self.lock, self.is_erratic, self.served_bytes = home, threading.Lock(), False, 0
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -72,7 +77,18 @@ class Request(http.server.BaseHTTPRequestHandler):
         for name, value in (usual | (headers or {})).items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(b"" if self.command == "HEAD" else body)
+        for at in range(0, 0 if self.command == "HEAD" else len(body), PIECE_BYTES):
+            self.server.carry(self, len(piece := body[at : at + PIECE_BYTES]))
+            self.wfile.write(piece)
+
+    def receive(self, length: int) -> bytes:
+        pieces = []
+        for at in range(0, length, PIECE_BYTES):
+            self.server.carry(self, size := min(PIECE_BYTES, length - at))
+            pieces.append(self.rfile.read(size))
+            if len(pieces[-1]) < size:
+                break
+        return b"".join(pieces)
 
     def fail(self, status: int, code: str) -> None:
         self.reply(status, f"<Error><Code>{code}</Code></Error>".encode())
@@ -82,7 +98,7 @@ class Request(http.server.BaseHTTPRequestHandler):
 
     def serve(self) -> None:
         url, length = urllib.parse.urlsplit(self.path), int(self.headers.get("Content-Length", 0))
-        self.name, self.body = urllib.parse.unquote(url.path)[len("/b/") :], self.rfile.read(length)
+        self.name, self.body = urllib.parse.unquote(url.path)[len("/b/") :], self.receive(length)
         if len(self.body) < length:
             return
         self.verb = {"POST": "DELETE", "GET": "GET" if self.name else "LIST"}.get(self.command, self.command)
@@ -94,7 +110,7 @@ class Request(http.server.BaseHTTPRequestHandler):
             {"PUT": self.write, "DELETE": self.write, "LIST": self.list_objects}.get(self.verb, self.read)()
 
     def write(self) -> None:
-        names = [] if self.verb == "PUT" else re.findall("<Key>(.*?)</Key>", self.body.decode())
+        names = re.findall("<Key>(.*?)</Key>", self.body.decode()) if self.command == "POST" else [self.name] * (self.verb == "DELETE")
         put = (self.name, self.body, self.headers["If-None-Match"] == "*")
         if self.server.is_erratic and (self.name, *names) not in self.server.failed and random.random() < 0.3:
             self.server.failed.add((self.name, *names))
@@ -102,8 +118,10 @@ class Request(http.server.BaseHTTPRequestHandler):
             threading.Timer(random.uniform(0, 0.3), lambda: self.server.delete(names) if names else self.server.put(*put)).start()
             self.fail(500, "InternalError")
         elif names:
-            self.server.delete(names)
-            self.reply(200, f"<DeleteResult>{''.join(f'<Deleted><Key>{name}</Key></Deleted>' for name in names)}</DeleteResult>".encode())
+            self.server.delete([name for name in names if name not in self.server.locked])
+            locked = "<Error><Key>{}</Key><Code>AccessDenied</Code><Message>protected by object lock</Message></Error>"
+            rows = [(locked if name in self.server.locked else "<Deleted><Key>{}</Key></Deleted>").format(name) for name in names]
+            self.reply(200, f"<DeleteResult>{''.join(rows)}</DeleteResult>".encode())
         elif self.server.put(*put):
             self.reply(200)
         else:
@@ -129,4 +147,4 @@ class Request(http.server.BaseHTTPRequestHandler):
         else:
             self.fail(416, "InvalidRange")
 
-    do_GET = do_HEAD = do_PUT = do_POST = serve
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = serve

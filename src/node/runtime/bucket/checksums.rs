@@ -10,8 +10,9 @@ use object_store::ClientOptions;
 use object_store::azure::{AzureAuthorizer, AzureCredential};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
-    ReqwestConnector,
 };
+
+use super::stalls::WatchedConnector;
 
 /// An extension of a request.
 #[derive(Clone)]
@@ -43,7 +44,7 @@ pub(super) struct Md5Connector;
 
 impl HttpConnector for Md5Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(Md5Client(ReqwestConnector::default().connect(options)?)))
+        Ok(HttpClient::new(Md5Client(WatchedConnector.connect(options)?)))
     }
 }
 

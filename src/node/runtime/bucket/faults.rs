@@ -34,6 +34,40 @@ pub(super) fn is_unsupported(error: &Error) -> bool {
         || Zeroizing::new(error.to_string()).contains("status code: 501")
 }
 
+/// What an error among the results of a deletion means.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum DeleteFailure {
+    /// The store says that one object does not exist.
+    Absent,
+    /// It keeps some objects, and may still delete the others.
+    Kept,
+    /// It takes no DeleteObjects request.
+    NoBulkDelete,
+    /// Further requests would fare no better.
+    Unavailable,
+}
+
+impl DeleteFailure {
+    pub fn of(error: &Error) -> Self {
+        let text = Zeroizing::new(error.to_string());
+        let has = |words: &[&str]| words.iter().any(|words| text.contains(words));
+        let (is_bulk, is_not_found) = (has(&["?delete in "]), matches!(error, Error::NotFound { .. }));
+        if has(&["NoSuchBucket", "container does not exist", "HTTP error", "SlowDown"])
+            || has(&["status code: 401", "status code: 429", "status code: 503"])
+        {
+            Self::Unavailable
+        } else if is_bulk && (is_not_found || has(&["status code: 405", "status code: 501"])) {
+            Self::NoBulkDelete
+        } else if is_not_found || has(&["(code: NoSuchKey)"]) {
+            Self::Absent
+        } else if is_bulk || has(&["(code: ", "performing DELETE", "Unable to delete file"]) {
+            Self::Kept
+        } else {
+            Self::Unavailable
+        }
+    }
+}
+
 impl FailedRequest<'_> {
     /// [`Fault::Denied`] means that other credentials or settings are needed.
     pub fn fault(&self, error: &Error) -> Fault {
@@ -47,14 +81,21 @@ impl FailedRequest<'_> {
         let (code, status) =
             (between("<Code>", '<').or(between("(code: ", ')')), between("status code: ", ':'));
         let is_redirect = text.contains("redirect without LOCATION");
-        let (answer, number) =
-            (code.or(status).unwrap_or("access denied"), status.and_then(|status| status.get(..3)));
+        // For an object of a batch, Azure's code is a status. Only the words tell a lock there, and on S3.
+        let number = status.or(code).and_then(|status| status.get(..3));
+        let is_locked = *verb == "delete"
+            && ["object lock", "WORM", "immutable"].iter().any(|words| text.contains(words));
+        let answer = code.or(status).unwrap_or("access denied");
         let refused = |remedy: &str| {
             Fault::Denied(format!("{url} refuses the credentials in {source}: {answer}; {remedy}"))
         };
         let other = |remedy: &str| Fault::Other(format!("{url} answers {answer}: {remedy}"));
         match (
-            code.or(is_redirect.then_some("PermanentRedirect")).unwrap_or_default(),
+            is_locked
+                .then_some("ObjectLocked")
+                .or(code)
+                .or(is_redirect.then_some("PermanentRedirect"))
+                .unwrap_or_default(),
             number.unwrap_or_default(),
         ) {
             ("NoSuchBucket" | "ContainerNotFound", _) => Fault::Denied(format!(

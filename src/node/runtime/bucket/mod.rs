@@ -6,8 +6,10 @@ mod calls;
 mod checksums;
 mod credentials;
 mod faults;
+mod lane;
 mod provider;
 mod restore;
+mod stalls;
 mod store;
 
 use std::cell::{Cell, RefCell};
@@ -303,6 +305,10 @@ impl World for NodeTierIo {
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Fault> {
         self.store.put(name, bytes).await
+    }
+
+    fn parallel_uploads(&self, object_bytes: u64) -> usize {
+        self.store.uploads.limit(object_bytes)
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Fault> {

@@ -14,10 +14,11 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use super::checksums::Md5Connector;
 use super::credentials::{self, CredentialVariables};
+use super::stalls::WatchedConnector;
 use crate::config::{Remote, read_text};
 
-/// With the retries, a request stays below [`highwater_tier::REQUEST_TIME_MAX`].
-const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(60);
+/// Includes the TLS handshake, whose round trips take seconds on a narrow link that is full.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Provider {
@@ -72,8 +73,8 @@ fn configured<B, K: std::str::FromStr>(
 }
 
 impl Provider {
-    /// Reads the credentials, and sends no request.
-    pub fn open(config: &Remote, url: &str) -> Result<Self, String> {
+    /// Reads the credentials, and sends no request. `deletes_singly` is for an S3 without DeleteObjects.
+    pub fn open(config: &Remote, url: &str, deletes_singly: bool) -> Result<Self, String> {
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         if scheme == "file" {
             let folder = std::fs::create_dir_all(rest).map_err(|error| error.to_string());
@@ -91,7 +92,8 @@ impl Provider {
         let is_plain = config.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
         // A host without root certificates can still reach a server without TLS.
         let options = ClientOptions::new()
-            .with_timeout(ATTEMPT_TIME_MAX)
+            .with_timeout_disabled()
+            .with_connect_timeout(CONNECT_TIMEOUT)
             .with_allow_http(is_plain)
             .with_no_system_certificates(is_plain);
         let roots = config.ca_file.as_deref().map(certificates).transpose()?.unwrap_or_default();
@@ -111,7 +113,10 @@ impl Provider {
                 if config.endpoint.is_some() {
                     variables.retain(|name, _| !name.starts_with("aws_endpoint"));
                 }
-                let builder = AmazonS3Builder::new().with_client_options(options).with_retry(retry);
+                let builder = AmazonS3Builder::new()
+                    .with_http_connector(WatchedConnector)
+                    .with_client_options(options)
+                    .with_retry(retry);
                 // Object Lock demands a checksum, and the signature needs this one anyway.
                 let is_unchecked =
                     variables.get("aws_checksum_algorithm").is_some_and(|name| name.as_str() == "none");
@@ -122,6 +127,9 @@ impl Provider {
                     configured(builder, &variables, |to, key, value| to.with_config(key, value));
                 builder = config.endpoint.iter().fold(builder, AmazonS3Builder::with_endpoint);
                 builder = config.region.iter().fold(builder, AmazonS3Builder::with_region);
+                if deletes_singly {
+                    builder = builder.with_disable_bulk_delete(true);
+                }
                 if let Some(secret_key) = secret {
                     let keys =
                         S3Keys(Arc::new(AwsCredential { key_id: id.unwrap_or_default(), secret_key, token }));
@@ -177,7 +185,7 @@ mod tests {
         (config.credentials_file, config.endpoint) = (Some(file.clone()), Some("http://127.0.0.1:1".into()));
         let open = |text: &str, url| {
             std::fs::write(&file, text).unwrap();
-            Provider::open(&config, url).map(drop)
+            Provider::open(&config, url, false).map(drop)
         };
         let near = "AWS_ACCESS_KEY_ID=id\nAWS_SECRET_ACCESS_KEY_OLD=x\nGOOGLE_SERVICE_ACCOUNT_EMAIL=x\n\
                     AZURE_STORAGE_ACCOUNT_NAME=a\nAZURE_STORAGE_SAS_URL=x\nAZURE_CLIENT_SECRET=x";

@@ -14,7 +14,8 @@ use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStoreExt as _, PutMode, PutOptions};
 
 use super::checksums::ContentMd5;
-use super::faults::{FailedRequest, is_unsupported};
+use super::faults::{DeleteFailure, FailedRequest, is_unsupported};
+use super::lane::Lane;
 use super::provider::Provider;
 use crate::config::Remote;
 
@@ -29,6 +30,10 @@ pub(super) struct BucketClient {
     url: String,
     /// Until the store shows that it has no conditional writes.
     is_conditional: Cell<bool>,
+    /// Once the store has shown that it has no DeleteObjects.
+    deletes_singly: Cell<bool>,
+    pub uploads: Lane,
+    downloads: Lane,
 }
 
 fn path(provider: &Provider, name: &str) -> Path {
@@ -38,8 +43,23 @@ fn path(provider: &Provider, name: &str) -> Path {
 impl BucketClient {
     /// Reads the credentials, and sends no request.
     pub fn open(config: &Remote, url: &str) -> Result<Self, String> {
-        let (provider, opened) = (Arc::new(Provider::open(config, url)?).into(), clock::now().into());
-        Ok(Self { provider, opened, config: config.clone(), url: url.into(), is_conditional: true.into() })
+        Ok(Self {
+            provider: Arc::new(Provider::open(config, url, false)?).into(),
+            opened: clock::now().into(),
+            config: config.clone(),
+            url: url.into(),
+            is_conditional: true.into(),
+            deletes_singly: false.into(),
+            uploads: Lane::new(),
+            downloads: Lane::new(),
+        })
+    }
+
+    fn reopen(&self) -> Result<Arc<Provider>, String> {
+        self.opened.set(clock::now());
+        let provider = Arc::new(Provider::open(&self.config, &self.url, self.deletes_singly.get())?);
+        self.provider.replace(Arc::clone(&provider));
+        Ok(provider)
     }
 
     /// Runs a request, and again if the server may only have stumbled or the credentials may be new.
@@ -59,10 +79,7 @@ impl BucketClient {
             ) {
                 (Err(Fault::Other(_)), Some(pause)) => tokio::time::sleep(pause).await,
                 (Err(Fault::Denied(why)), Some(_)) if clock::now() >= self.opened.get() + REOPEN_EVERY => {
-                    self.opened.set(clock::now());
-                    let new = Provider::open(&self.config, &self.url);
-                    self.provider
-                        .replace(Arc::new(new.map_err(|more| Fault::Denied(format!("{why}; {more}")))?));
+                    self.reopen().map_err(|more| Fault::Denied(format!("{why}; {more}")))?;
                 }
                 (result, _) => return result,
             }
@@ -70,7 +87,7 @@ impl BucketClient {
     }
 
     pub async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Fault> {
-        self.request("put", name, async |provider, path| {
+        let put = self.request("put", name, async |provider, path| {
             let mut options = PutOptions::default();
             if provider.needs_md5 {
                 let credential = match &provider.azure {
@@ -102,16 +119,17 @@ impl BucketClient {
                 );
             }
             Ok(())
-        })
-        .await
+        });
+        self.uploads.run(bytes.len() as u64, put).await
     }
 
     pub async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Fault> {
-        self.request("get", name, async |provider, path| match range.clone() {
+        let get = self.request("get", name, async |provider, path| match range.clone() {
             Some(range) => provider.objects.get_range(path, range).await,
             None => provider.objects.get(path).await?.bytes().await,
-        })
-        .await
+        });
+        let bytes = range.as_ref().map_or(0, |range| range.end.saturating_sub(range.start));
+        self.downloads.run(bytes, get).await
     }
 
     pub async fn size(&self, name: &str) -> Result<u64, Fault> {
@@ -134,22 +152,41 @@ impl BucketClient {
     }
 
     pub async fn delete(&self, names: &[String]) -> Result<(), Fault> {
-        self.request("delete", "", async |provider, _| {
-            let paths = Vec::from_iter(names.iter().map(|name| Ok(path(provider, name))));
-            let (mut results, mut all) =
-                (provider.objects.delete_stream(stream::iter(paths).boxed()), Ok(()));
-            while let Some(result) = results.next().await {
-                match result {
-                    Ok(_) | Err(Error::NotFound { .. }) => {}
-                    // One object that is locked must not keep the others.
-                    Err(error @ (Error::PermissionDenied { .. } | Error::AlreadyExists { .. })) => {
-                        all = Err(error)
-                    }
-                    Err(error) => return Err(error),
+        self.request("delete", "", async |provider, _| match delete_all(provider, names).await {
+            Err(error) if DeleteFailure::of(&error) == DeleteFailure::NoBulkDelete => {
+                if !self.deletes_singly.replace(true) {
+                    highwater_base::warn!(
+                        "bucket: {} takes no DeleteObjects request, so objects are deleted one by one",
+                        self.url
+                    );
                 }
+                delete_all(&*self.reopen().map_err(|_| error)?, names).await
             }
-            all
+            result => result,
         })
         .await
+    }
+}
+
+/// Deletes all that the store lets go, because one object that is locked must not keep the others.
+async fn delete_all(provider: &Provider, names: &[String]) -> Result<(), Error> {
+    let paths = Vec::from_iter(names.iter().map(|name| Ok(path(provider, name))));
+    let mut results = provider.objects.delete_stream(stream::iter(paths).boxed()).zip(stream::iter(names));
+    let (mut kept, mut absent) = (None, None);
+    while let Some((result, name)) = results.next().await {
+        let Err(error) = result else { continue };
+        match DeleteFailure::of(&error) {
+            DeleteFailure::Absent => absent = absent.or(Some((name, error))),
+            DeleteFailure::Kept => kept = kept.or(Some(error)),
+            DeleteFailure::NoBulkDelete | DeleteFailure::Unavailable => return Err(error),
+        }
+    }
+    // A batch that fails has one result for all its names, so they match the results only if nothing is kept.
+    kept.map_or(Ok(()), Err)?;
+    // A proxy that passes no deletions on also answers 404.
+    let Some((name, error)) = absent else { return Ok(()) };
+    match provider.objects.head(&path(provider, name)).await {
+        Err(Error::NotFound { .. }) => Ok(()),
+        found => found.and(Err(error)),
     }
 }
