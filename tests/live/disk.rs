@@ -4,7 +4,7 @@
 //! Mounting needs rights that not every machine gives; without them the tests say why they did not run.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -19,25 +19,37 @@ use crate::wire::{Conn, NONE, topic_name};
 /// The exit status of a node whose storage failed, as `highwater --help` lists it.
 const STORAGE: i32 = 5;
 
-/// A mounted ext4 file system, which is stored in a file. It is unmounted when this value is dropped.
+/// A mounted file system, which is stored in a file. It is unmounted when this value is dropped.
 struct SmallDisk {
     image: PathBuf,
     folder: PathBuf,
+    kind: &'static FileSystem,
 }
+
+struct FileSystem {
+    mkfs: &'static [&'static str],
+    mount_options: &'static str,
+}
+
+const EXT4: FileSystem =
+    FileSystem { mkfs: &["mkfs.ext4", "-q", "-F", "-m", "0", "-b", "4096"], mount_options: "loop" };
+/// It copies on write and compresses, as ZFS does.
+const BTRFS: FileSystem =
+    FileSystem { mkfs: &["mkfs.btrfs", "-q"], mount_options: "loop,compress-force=lzo" };
 
 impl SmallDisk {
     /// Creates and mounts the file system. `Err` says why this machine does not allow it.
-    fn mount(home: &Home, size: u64) -> Result<Self, String> {
-        let disk = Self { image: home.root.join("disk.image"), folder: home.root.join("disk") };
+    fn mount(home: &Home, size: u64, kind: &'static FileSystem) -> Result<Self, String> {
+        let disk = Self { image: home.root.join("disk.image"), folder: home.root.join("disk"), kind };
         fs::create_dir_all(&disk.folder).unwrap();
         File::create(&disk.image).unwrap().set_len(size).unwrap();
-        run(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0", "-b", "4096"]).arg(&disk.image))?;
+        run(Command::new(kind.mkfs[0]).args(&kind.mkfs[1..]).arg(&disk.image))?;
         disk.mount_again()?;
         Ok(disk)
     }
 
     fn mount_again(&self) -> Result<(), String> {
-        run(Command::new("mount").args(["-o", "loop"]).arg(&self.image).arg(&self.folder))
+        run(Command::new("mount").args(["-o", self.kind.mount_options]).arg(&self.image).arg(&self.folder))
     }
 
     /// Unmounts the file system. The kernel may hold the files of a process for a moment after it has ended, so this
@@ -49,8 +61,10 @@ impl SmallDisk {
     /// Fills the disk to the last byte, with a file called `name`.
     fn fill(&self, name: &str) {
         let mut file = File::create(self.folder.join(name)).unwrap();
+        let mut noise = vec![0; 1 << 20];
+        File::open("/dev/urandom").unwrap().read_exact(&mut noise).unwrap();
         for len in [1 << 20, 4096, 1] {
-            while file.write_all(&vec![1; len]).and_then(|()| file.sync_data()).is_ok() {}
+            while file.write_all(&noise[..len]).and_then(|()| file.sync_data()).is_ok() {}
         }
     }
 
@@ -81,7 +95,7 @@ fn run(command: &mut Command) -> Result<(), String> {
 /// If this machine does not allow the mount, prints the reason and returns `None`, so that the test is skipped. With
 /// `HIGHWATER_NO_SKIP=1`, panics instead.
 fn small_disk(home: &Home, size: u64) -> Option<SmallDisk> {
-    match SmallDisk::mount(home, size) {
+    match SmallDisk::mount(home, size, &EXT4) {
         Ok(disk) => Some(disk),
         Err(why) => {
             assert!(
@@ -257,6 +271,50 @@ fn delete_on_a_full_disk(home: Home, settings: &[(&str, &str)]) {
     check_held(&node, held + 1);
     assert!(node.stop().success());
     disk.unmount();
+}
+
+/// With `fallocate` refused, the reserve has to be written, as on ZFS.
+#[test]
+fn on_a_full_disk_that_copies_on_write_a_node_deletes_topics_and_starts_more_than_once() {
+    let home = Home::new("cow").small_journal();
+    let disk = match SmallDisk::mount(&home, 320 << 20, &BTRFS) {
+        Ok(disk) => disk,
+        // Many kernels lack this file system.
+        Err(why) => return writeln!(std::io::stderr(), "SKIPPED, no btrfs: {why}").unwrap(),
+    };
+    let home = home.data_in(&disk.folder);
+    let start = || {
+        let mut command = home.command();
+        command.env("HIGHWATER_REFUSE", "fallocate");
+        let mut node = home.spawn_as(command);
+        node.wait_ready();
+        node
+    };
+    let mut node = start();
+    let mut conn = Conn::open(node.client).unwrap();
+    conn.create_topic("old", 1, &[]);
+    conn.create_topic("t", 1, &[]);
+    assert_eq!(produce(&mut conn, 0).unwrap(), (NONE, 0));
+
+    disk.fill("running");
+    let request = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("old")]);
+    assert_eq!(conn.call(4, &request.with_timeout_ms(60_000)).unwrap().responses[0].error_code, NONE);
+    for incarnation in ["first", "second"] {
+        node.kill();
+        disk.fill(incarnation);
+        node = start();
+        check_held(&node, 1);
+    }
+    fs::remove_file(disk.folder.join("running")).unwrap();
+    wait_for("a whole reserve", || fs::metadata(home.data.join("reserve.3")).ok());
+
+    // A snapshot shares the blocks of the reserve in the same way.
+    node.kill();
+    let copy = disk.folder.join("snapshot");
+    run(Command::new("cp").args(["-r", "--reflink=always"]).arg(&home.data).arg(copy)).unwrap();
+    disk.fill("last");
+    let node = home.spawn();
+    wait_for("the warning", || node.log_text().contains("gave no room: a snapshot").then_some(()));
 }
 
 #[test]

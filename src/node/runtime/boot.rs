@@ -190,9 +190,7 @@ pub(crate) fn boot_extended(
     let reservations =
         Reservations::new(config.cores.reserved.clone(), shard_count).map_err(NodeError::Reserved)?;
     let data_dir = DataDir::hold(&config.storage.data_dir)?;
-    if let Err(error) = reserve::prepare(data_dir.path()) {
-        highwater_base::warn!(%error, "cannot reserve disk space for a start on a full disk");
-    }
+    let reserve = reserve::Reserve::prepare(data_dir.path());
     let MetadataFiles {
         store: unstarted,
         raft: raft::RecoveredRaft { storage, mut image },
@@ -314,6 +312,7 @@ pub(crate) fn boot_extended(
         ready: ready_sender,
         images: images_sender,
         certificates,
+        reserve,
         data_dir,
     };
     #[cfg(feature = "metrics")]

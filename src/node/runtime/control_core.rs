@@ -32,6 +32,7 @@ use super::logins::{LoginChecks, LoginRequester, LoginSetup};
 use super::loop_stats::LoopMonitor;
 use super::operations::{self, OPERATIONS_MAX};
 use super::owner::DataDirOwner;
+use super::reserve::Reserve;
 use super::shards::check_exit;
 use super::{Command, NodeError, Snapshot};
 use crate::control::membership::change::Change;
@@ -80,6 +81,7 @@ pub(super) struct ControlCore {
     pub ready: watch::Sender<bool>,
     /// Publishes the metadata image that was last sent to the shards.
     pub images: watch::Sender<Arc<Image>>,
+    pub reserve: Reserve,
     /// The lock on the data directory, which is held until the node has ended.
     pub data_dir: DataDir,
 }
@@ -197,6 +199,7 @@ impl ControlLoop {
             self.serve_groups()?;
             self.retry_backlog();
             self.answer_snapshots();
+            self.core.reserve.tend(clock::now(), self.cluster.is_log_full());
             if self.core.control.poll_timeout().is_some_and(|at| at <= clock::now()) {
                 self.handle(Input::Timeout)?;
             }

@@ -1,59 +1,206 @@
-//! A file in the data directory that reserves disk space, so that a node can start on a full disk.
+//! Files in the data directory that reserve disk space, so that a node can start and delete topics on a full disk.
 //!
 //! Only a running node can delete topics to free space, so startup must succeed on a full disk. Startup writes little,
-//! but the metadata databases may have to grow. The node therefore creates the reserve file at startup, if enough space
-//! is free. If a later start finds the disk full, it deletes the file to make room.
+//! but the metadata databases may have to grow. The node therefore creates a reserve file, if enough space is free. If a
+//! later start finds the disk full, it deletes the file to make room.
+//!
+//! A file system that copies on write needs room for every write, even to a preallocated database. There the reserve has
+//! several files: each start releases one, and so does a running node whose metadata log meets the full disk.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _};
-use std::path::Path;
+use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use highwater_base::task::spawn_blocking;
 use highwater_shards::refusals::Feature;
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use highwater_shards::time::Instant;
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
+use rustix::fs::{FallocateFlags, fallocate, statfs, statvfs, syncfs};
 use rustix::io::Errno;
+use tokio::task::JoinHandle;
 
-const NAME: &str = "reserve";
-/// Size in bytes of the file that reserves disk space. On a full disk, the node releases this space so that it can
-/// still start. The size far exceeds what the node writes to its databases at startup.
-const BYTES: u64 = 4 * 1024 * 1024;
+/// The first is released last, and only by a start.
+const NAMES: [&str; 4] = ["reserve", "reserve.1", "reserve.2", "reserve.3"];
+/// The size of each file. It far exceeds what the node writes to its databases at startup.
+const BYTES: u64 = 4 << 20;
+/// The free space that a start needs to create a file.
+const START_FREE_BYTES_MIN: u64 = 4 * BYTES;
+/// The same for a running node, whose journals need the first space that returns.
+const REFILL_FREE_BYTES_MIN: u64 = 32 * BYTES;
+/// The types that `statfs` reports.
+const ZFS: u32 = 0x2fc1_2fc1;
+const BTRFS: u32 = 0x9123_683e;
+const BCACHEFS: u32 = 0xca45_1a4e;
+const FUSE: u32 = 0x6573_5546;
+/// How long released space may take to show.
+const RELEASE_WAIT_MAX: Duration = Duration::from_secs(1);
+/// ZFS frees space only when it commits a transaction group, every 5 to 30 seconds. No flush hastens that.
+const ZFS_RELEASE_WAIT_MAX: Duration = Duration::from_secs(40);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Gives the metadata log the time to try again before another file is released.
+const TEND_PAUSE: Duration = Duration::from_secs(2);
 
-/// Reserves disk space if enough is free. On a full disk, releases the reserve so that the node can start.
-///
-/// # Errors
-/// When the file system cannot be queried, or the file cannot be created or removed. The node can start nevertheless.
-pub fn prepare(data_dir: &Path) -> io::Result<()> {
-    let disk = statvfs(data_dir)?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    settle(data_dir, free)
+/// The reserve of a running node. The control core owns it, and leaves the files to other threads.
+pub(super) struct Reserve {
+    files: Arc<ReserveFiles>,
+    work: Option<JoinHandle<()>>,
+    due: Instant,
 }
 
-fn settle(data_dir: &Path, free: u64) -> io::Result<()> {
-    let path = data_dir.join(NAME);
-    if free < BYTES {
-        if path.try_exists()? {
-            fs::remove_file(&path)?;
-            // The space is free only once the removal is durable.
-            File::open(data_dir)?.sync_all()?;
+impl Reserve {
+    /// Reserves disk space if enough is free. On a full disk, releases some so that the node can start.
+    pub fn prepare(data_dir: &Path) -> Self {
+        let files = ReserveFiles::new(data_dir, statfs(data_dir).map_or(0, |disk| disk.f_type as u32));
+        report(files.free_bytes().and_then(|free| files.on_start(free)));
+        Self { files: Arc::new(files), work: None, due: Instant::ZERO }
+    }
+
+    /// Releases a file while the metadata log has no room, and replaces missing ones once there is plenty.
+    pub fn tend(&mut self, now: Instant, is_log_full: bool) {
+        if self.work.take_if(|work| work.is_finished()).is_some() {
+            self.due = now + TEND_PAUSE;
+        }
+        let has_work = is_log_full || self.files.needs_refill.load(Ordering::Relaxed);
+        if has_work && self.work.is_none() && now >= self.due {
+            let files = Arc::clone(&self.files);
+            let work = move || report(files.free_bytes().and_then(|free| files.on_look(free, is_log_full)));
+            self.work = Some(spawn_blocking(work));
+        }
+    }
+}
+
+/// The node goes on without a reserve.
+fn report(result: io::Result<()>) {
+    if let Err(error) = result {
+        highwater_base::warn!(%error, "cannot reserve disk space for a start on a full disk");
+    }
+}
+
+struct ReserveFiles {
+    folder: PathBuf,
+    paths: Vec<PathBuf>,
+    release_wait_max: Duration,
+    needs_refill: AtomicBool,
+}
+
+impl ReserveFiles {
+    fn new(folder: &Path, file_system: u32) -> Self {
+        let copies_on_write = matches!(file_system, ZFS | BTRFS | BCACHEFS);
+        let names = &NAMES[..if copies_on_write { NAMES.len() } else { 1 }];
+        let paths = names.iter().map(|name| folder.join(name)).collect();
+        let release_wait_max =
+            if matches!(file_system, ZFS | FUSE) { ZFS_RELEASE_WAIT_MAX } else { RELEASE_WAIT_MAX };
+        Self { folder: folder.into(), paths, release_wait_max, needs_refill: false.into() }
+    }
+
+    fn free_bytes(&self) -> io::Result<u64> {
+        let disk = statvfs(&self.folder)?;
+        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    fn on_start(&self, free: u64) -> io::Result<()> {
+        let is_released = free < BYTES && self.release(&self.paths)?;
+        self.refill(free, START_FREE_BYTES_MIN)?;
+        if !is_released && free < START_FREE_BYTES_MIN && !holds_space(&self.paths[0]) {
             highwater_base::warn!(
-                path = %path.display(),
-                "disk full: released the space that was reserved for a start; free some disk space"
+                path = %self.folder.display(),
+                "no room to reserve disk space, so a start may fail while the disk is full; free some disk space"
             );
         }
-    } else if free >= 4 * BYTES
-        && !fs::metadata(&path).is_ok_and(|file| file.len() >= BYTES)
-        && let Err(error) = fill(File::create(&path)?)
-    {
-        fs::remove_file(&path)?;
-        return Err(error);
+        Ok(())
     }
-    Ok(())
+
+    fn on_look(&self, free: u64, is_log_full: bool) -> io::Result<()> {
+        if is_log_full && free < BYTES {
+            self.release(&self.paths[1..])?;
+        }
+        self.refill(free, REFILL_FREE_BYTES_MIN)
+    }
+
+    /// Creates the missing files as long as `free_min` bytes are free. After an error, only a start tries again.
+    fn refill(&self, mut free: u64, free_min: u64) -> io::Result<()> {
+        self.needs_refill.store(false, Ordering::Relaxed);
+        for path in self.paths.iter().filter(|path| !holds_space(path)) {
+            if free < free_min {
+                self.needs_refill.store(true, Ordering::Relaxed);
+                break;
+            }
+            if let Err(error) = fill(File::create(path)?) {
+                fs::remove_file(path)?;
+                return Err(error);
+            }
+            free -= BYTES;
+        }
+        Ok(())
+    }
+
+    /// Removes the last of `paths` that exists, and waits for its space. Returns whether there was one.
+    fn release(&self, paths: &[PathBuf]) -> io::Result<bool> {
+        let Some(path) = paths.iter().rfind(|path| path.exists()) else { return Ok(false) };
+        let (folder, free_blocks) = (File::open(&self.folder)?, statvfs(&self.folder)?.f_bfree);
+        fs::remove_file(path)?;
+        // The space is free only once the removal is durable. For btrfs, the flush of a folder is not enough.
+        folder.sync_all()?;
+        let has_room = || statvfs(&self.folder).is_ok_and(|disk| disk.f_bfree > free_blocks);
+        if !has_room() {
+            highwater_base::info!("disk full: waiting for the file system to free reserved space");
+            syncfs(&folder)?;
+        }
+        if wait_until(self.release_wait_max, has_room) {
+            highwater_base::warn!(
+                path = %path.display(),
+                "disk full: released space that was reserved; delete a topic or free some disk space"
+            );
+        } else {
+            highwater_base::warn!(
+                path = %path.display(),
+                "disk full, and releasing reserved space gave no room: a snapshot holds it, a quota is exceeded by \
+                 more, or another writer took it; enlarge the disk or its quota, or free some disk space"
+            );
+        }
+        Ok(true)
+    }
 }
 
-/// Gives the file its blocks, by writing zeros if the file system cannot allocate them ahead.
+#[expect(clippy::disallowed_methods, reason = "driver: waits for the file system, on no shard's thread")]
+fn wait_until(wait_max: Duration, is_done: impl Fn() -> bool) -> bool {
+    for _ in 0..wait_max.as_millis() / RELEASE_POLL_INTERVAL.as_millis() {
+        if is_done() {
+            return true;
+        }
+        std::thread::sleep(RELEASE_POLL_INTERVAL);
+    }
+    false
+}
+
+/// Whether the file has blocks for its size. An earlier release may have left a sparse one.
+fn holds_space(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|file| has_blocks(&file))
+}
+
+fn has_blocks(file: &fs::Metadata) -> bool {
+    // The layout of a ZFS pool can make a file count for a little less than its size.
+    file.len() >= BYTES && file.blocks() * 512 >= BYTES / 4 * 3
+}
+
+/// Gives the file its blocks.
 fn fill(mut file: File) -> io::Result<()> {
     match fallocate(&file, FallocateFlags::from_bits_retain(Feature::Fallocate.spoiler()), 0, BYTES) {
-        Err(Errno::OPNOTSUPP) => io::copy(&mut io::repeat(0).take(BYTES), &mut file).map(drop),
-        allocated => Ok(allocated?),
+        Ok(()) if has_blocks(&file.metadata()?) => Ok(()),
+        // ZFS only checks the free space and sets the size. Zeros would not do either, where they are compressed or
+        // deduplicated.
+        Ok(()) | Err(Errno::OPNOTSUPP) => {
+            let mut noise = vec![0; BYTES as usize];
+            Xoshiro256PlusPlus::from_seed(crate::entropy::entropy()?).fill_bytes(&mut noise);
+            file.write_all(&noise)?;
+            file.sync_all()
+        }
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -61,24 +208,50 @@ fn fill(mut file: File) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    /// Returns the files of a reserve in a new folder.
+    fn reserve(name: &str, file_system: u32) -> ReserveFiles {
+        let dir = std::env::temp_dir().join(format!("highwater-reserve-{name}-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        ReserveFiles::new(&dir, file_system)
+    }
+
+    fn held(files: &ReserveFiles) -> usize {
+        NAMES.iter().filter(|name| holds_space(&files.folder.join(name))).count()
+    }
+
     #[test]
     fn space_is_set_aside_while_there_is_some_and_given_up_when_there_is_none() {
-        let dir = std::env::temp_dir().join(format!("highwater-reserve-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        let held = || fs::metadata(dir.join(NAME)).map_or(0, |file| file.len());
-        settle(&dir, 2 * BYTES).unwrap();
-        assert_eq!(held(), 0, "the last space is not taken");
+        let files = reserve("start", 0);
+        files.on_start(2 * BYTES).unwrap();
+        assert_eq!(held(&files), 0, "the last space is not taken");
         for free in [4 * BYTES, 2 * BYTES, u64::MAX] {
-            settle(&dir, free).unwrap();
-            assert_eq!(held(), BYTES);
+            files.on_start(free).unwrap();
+            assert_eq!(held(&files), 1);
         }
-        fs::write(dir.join(NAME), "cut").unwrap();
-        settle(&dir, u64::MAX).unwrap();
-        assert_eq!(held(), BYTES);
+        // The second is what `fallocate` leaves on ZFS.
+        for len in [3, BYTES] {
+            File::create(&files.paths[0]).unwrap().set_len(len).unwrap();
+            files.on_start(u64::MAX).unwrap();
+            assert!(fs::metadata(&files.paths[0]).unwrap().blocks() * 512 >= BYTES);
+        }
         for _ in 0..2 {
-            settle(&dir, 0).unwrap();
-            assert_eq!(held(), 0);
+            files.on_start(0).unwrap();
+            assert_eq!(held(&files), 0);
         }
-        fs::remove_dir_all(&dir).unwrap();
+        fs::remove_dir_all(&files.folder).unwrap();
+    }
+
+    #[test]
+    fn a_running_node_keeps_one_file_for_its_next_start_and_replaces_the_others() {
+        let files = reserve("running", BTRFS);
+        files.on_start(u64::MAX).unwrap();
+        let (little, plenty) = (REFILL_FREE_BYTES_MIN - 1, u64::MAX);
+        let looks =
+            [(0, false, 4), (0, true, 3), (0, true, 2), (0, true, 1), (0, true, 1), (little, false, 1)];
+        for (free, is_log_full, expected) in looks.into_iter().chain([(plenty, false, 4)]) {
+            files.on_look(free, is_log_full).unwrap();
+            assert_eq!((held(&files), files.needs_refill.load(Ordering::Relaxed)), (expected, expected < 4));
+        }
+        fs::remove_dir_all(&files.folder).unwrap();
     }
 }

@@ -759,6 +759,11 @@ impl ClusterDriver {
         running.raft.waits_for()
     }
 
+    /// Whether the metadata log waits for disk space.
+    pub fn is_log_full(&self) -> bool {
+        matches!(&self.state, ClusterPhase::Running(running) if running.raft.is_full())
+    }
+
     pub fn view(&self) -> ClusterView {
         let net = self.peers.as_ref().map(Peers::stats);
         match &self.state {
