@@ -77,7 +77,7 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
             (broker.service::<Sessions>(SESSIONS)?, broker.subscribe(MESSAGES).await?);
         let mut takeover = service.receiver(named.clone().unwrap_or_else(|| session.peer().to_string()))?;
         let address = takeover.address();
-        let client = named.unwrap_or_else(|| format!("\0{:x?}", address.to_bytes()));
+        let client = named.unwrap_or_else(|| format!("\0{address:?}"));
 
         let unavailable = |why| refuse(ConnectCode::ServerUnavailable, why);
         let joined = join(&session, &service, address, &client, is_clean, &will).await;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use highwater::service::PushReceiver;
 use highwater::{Error, Result, Session};
@@ -91,6 +91,7 @@ impl Connection<'_> {
             Packet::Subscribe(id, filters) => {
                 let granted;
                 (granted, request.call) = self.deliveries.subscribe(&filters);
+                self.deliveries.look_up_retained().await?;
                 request.reply = ack(SUBACK, id, &granted);
             }
             Packet::Unsubscribe(id, filters) => {
@@ -133,8 +134,7 @@ impl Connection<'_> {
         if id.is_some_and(|id| !self.unreleased.insert(id)) {
             return self.requests.push(0, || Request { reply, ..Request::default() }).await;
         }
-        let origin =
-            Origin { received_us: now_us(), bridge: self.is_bridge.then(|| self.author.client.clone()) };
+        let origin = Origin { received_us: 0, bridge: self.is_bridge.then(|| self.author.client.clone()) };
         let bytes = message.topic.len() + message.payload.len();
         let make = || {
             // Retaining comes first, so that a new subscriber gets the message in at least one of the two ways.
@@ -158,9 +158,4 @@ impl Drop for Connection<'_> {
             drop(self.stored.change(Change::PublishWill));
         }
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "driver: a record's timestamp has only milliseconds")]
-fn now_us() -> i64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_micros() as i64)
 }

@@ -30,6 +30,7 @@ struct RetainedSearch {
     search: Search,
     qos: u8,
     answer: Option<Answering<Page>>,
+    page: Option<Page>,
 }
 
 pub struct Deliveries {
@@ -126,7 +127,8 @@ impl Deliveries {
             (0..count).filter(|at| topics::prefix(text).is_some() || *at == text.partition(count))
         {
             let search = Search { filter: text.into(), from: String::new() };
-            self.searches.insert((text.into(), partition), RetainedSearch { search, qos, answer: None });
+            self.searches
+                .insert((text.into(), partition), RetainedSearch { search, qos, answer: None, page: None });
         }
         topics::insert(&mut self.filters, filter.clone());
         Ok(filter)
@@ -202,17 +204,33 @@ impl Deliveries {
         Ok(())
     }
 
-    async fn search_next(&mut self) -> Result<()> {
-        for ((_, index), of) in self.searches.iter_mut().take(SEARCHES_MAX) {
+    /// Gets a page for each of the first searches. A SUBACK waits for this, so that what is published after it does not
+    /// also come as a retained message.
+    pub async fn look_up_retained(&mut self) -> Result<()> {
+        for ((_, index), of) in
+            self.searches.iter_mut().take(SEARCHES_MAX).filter(|(_, of)| of.page.is_none())
+        {
             of.answer.get_or_insert_with(|| self.stored.service.look_up(partition(*index), &of.search));
         }
+        for of in self.searches.values_mut().take(SEARCHES_MAX) {
+            if let Some(answer) = &mut of.answer {
+                (of.page, of.answer) = (Some(answer.await?), None);
+            }
+        }
+        Ok(())
+    }
+
+    async fn search_next(&mut self) -> Result<()> {
+        if self.searches.values().next().is_some_and(|first| first.page.is_none()) {
+            self.look_up_retained().await?;
+        }
         let first = self.searches.values_mut().next().expect("there is one");
-        let page = first.answer.as_mut().expect("it has just begun").await?;
+        let page = first.page.take().expect("it was looked up");
         self.retained.extend(
             page.messages.into_iter().map(|found| Message { qos: found.qos.min(first.qos), ..found }),
         );
         match page.next {
-            Some(next) => (first.search.from, first.answer) = (next, None),
+            Some(next) => first.search.from = next,
             None => _ = self.searches.pop_first(),
         }
         Ok(())

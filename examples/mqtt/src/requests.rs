@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
 
 use highwater::api::{Delivery, Producer};
 use highwater::service::Answering;
@@ -170,7 +171,9 @@ impl<'a> Requests<'a> {
             };
         }
         let mut delivery = None;
-        if let Some(Change::Post(post)) = &request.change {
+        if let Some(Change::Post(post)) = &mut request.change {
+            // Only now is the message certain to be later than a will that it replaces.
+            post.origin.received_us = now_us();
             self.is_direct &= post.id.is_none();
             if self.is_direct {
                 delivery = Some(self.core.produce(&self.broker, self.stored.address.partition(), post)?);
@@ -197,4 +200,9 @@ impl<'a> Requests<'a> {
 
 fn is_about_filters(reply: &[u8]) -> bool {
     matches!(reply.first(), Some(&(SUBACK | UNSUBACK)))
+}
+
+#[expect(clippy::disallowed_methods, reason = "driver: a record's timestamp has only milliseconds")]
+fn now_us() -> i64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_micros() as i64)
 }
