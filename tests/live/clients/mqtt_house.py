@@ -131,10 +131,10 @@ def backlog(fleet, _):
     device.leave()
 
     # These follow each other closely, and are more than one read of the log returns. The device leaves in the middle.
-    clients, values = [Wire(fleet.port(turn), f"panel-{turn}") for turn in range(12)], numbered(300)
+    clients, values = [Wire(fleet.port(turn), f"panel-{turn}") for turn in range(12)], numbered(90)
     for turn, value in enumerate(values):
-        clients[turn % 12 if turn < 200 else 0].publish(f"sleeper/{turn % 5}", value.ljust(8000))
-    for turn, part in enumerate((values[:100], values[100:])):
+        clients[turn % 12 if turn < 60 else 0].publish(f"sleeper/{turn % 5}", value.ljust(24_000))
+    for turn, part in enumerate((values[:30], values[30:])):
         device = Wire(fleet.port(turn), "sleeper", clean=False)
         same([device.message().payload.strip() for _ in part], part, f"connected clients, part {turn + 1}")
         device.ping(acknowledge=False)
@@ -317,7 +317,7 @@ def retained_cost(fleet, _):
         costs.append(fleet.metric(1, "journal_written_bytes_total") - before)
     said = f"{costs[1] / 1e6:.1f} MB retained, {costs[0] / 1e6:.1f} MB plain"
     # Each flush is padded to a block, and the disk's pace decides how many there are.
-    assert costs[1] <= 2 * costs[0] + (1 << 20), said
+    assert costs[1] <= 2 * costs[0] + (256 << 10), said
     return said
 
 
