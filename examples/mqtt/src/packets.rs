@@ -145,7 +145,8 @@ impl<'a> Fields<'a> {
     fn connect(&mut self) -> Result<Packet<'a>> {
         let (name, level) = (self.text()?, self.byte()?);
         require(matches!(name, "MQTT" | "MQIsdp"), "a CONNECT of another protocol")?;
-        if name != "MQTT" || level & 0x7f != 4 {
+        // The packets of MQTT 3.1 have the same form.
+        if !matches!((name, level & 0x7f), ("MQTT", 4) | ("MQIsdp", 3)) {
             self.rest();
             return Ok(Packet::OtherLevel(level));
         }

@@ -5,7 +5,7 @@ BROKER is `highwater-mqtt`. The cases need kcat, openssl, Mosquitto with its cli
 `run.sh BOOTSTRAP kafkajs` installs. `faults`, `paho` and `upgrade` run only by name.
 
 With the path of `mosquitto` as BROKER, the cases that hold for any broker run against it, which checks the cases themselves.
-Mosquitto 2.0.20 fails one row of `forbidden`: it publishes no will after a second CONNECT. 2.0.11 fails more rows, and `shared`.
+Mosquitto 2.0.20 fails one row of `forbidden`: it publishes no will after a second CONNECT. 2.0.11 fails more rows.
 """
 
 import argparse
@@ -183,12 +183,12 @@ def lost_node(fleet, _):
     fleet.start(1)
 
 
-ACROSS_NODES = [house.takeover, house.repeated_retained, house.backlog, house.shared]
+ACROSS_NODES = [house.takeover, house.repeated_retained, house.backlog]
 ANY_BROKER = [*ACROSS_NODES, versions, forbidden, accepted, house.retained_after_suback, house.many_filters, house.large_message]
 ANY_BROKER += [bridge, bridge_same_topics, paho_client, mqtt_js, house.backlog_restart, house.online_after_stop, house.online_after_kill]
-OURS = [house.hasty_return, house.shared_unacknowledged]
+OURS = [house.hasty_return]
 ALONE = [tools, packets, stalled, rights, paho, *ANY_BROKER, *OURS]
-ALONE += [house.shared_rights, house.retained_cost, house.flushes, house.refusals, upgrade]
+ALONE += [house.shared, house.retained_cost, house.flushes, house.refusals, upgrade]
 TOGETHER = [crowd, *ACROSS_NODES, *OURS, house.online_after_kill, lost_node, faults]
 BY_NAME = {"faults", "paho", "upgrade"}
 

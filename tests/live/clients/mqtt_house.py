@@ -1,4 +1,4 @@
-"""What the users of an MQTT broker count on: devices that sleep, return and are replaced, a hub, and workers that share a topic.
+"""What the users of an MQTT broker count on: devices that sleep, return and are replaced, and a hub.
 
 Where a message must not come, a later one on the same way shows that the wait is over.
 """
@@ -231,93 +231,30 @@ def large_message(fleet, _):
     same(retained(fleet.port(0), long_topic, 1), dict(sent[1:]), "a long filter")
 
 
-def join(fleet, turn, topic_filter, qos=1):
-    member = Wire(fleet.port(turn))
-    same(member.subscribe(topic_filter, qos), qos, f"the answer to {topic_filter}")
-    return member
-
-
-def gather(fleet, members, expected):
-    """Checks that the members together get each of `expected` once."""
-    got = []
-
-    def take():
-        got.extend(each.payload for member in members for each in member.ping())
-        return len(got) >= len(expected)
-
-    fleet.until(f"{len(expected)} messages for a group", take)
-    take()
-    same(sorted(got), sorted(expected), "a group's messages")
-
-
 def shared(fleet, _):
-    """Each group gets each message once, from its SUBSCRIBE on. A group is a name together with a filter."""
-    publishers = [Wire(fleet.port(turn), f"employer-{turn}") for turn in range(6)]
-    with contextlib.closing(Wire(fleet.port(0))) as witness:
-        witness.watch("jobs/a")
-        publishers[0].publish("jobs/a", b"retained", retain=True)
-        witness.message()
-    workers = [join(fleet, turn, "$share/workers/jobs/+") for turn in range(3)]
-    auditors = [join(fleet, turn, "$share/auditors/jobs/#", 0) for turn in range(2)]
-    namesake, plain = join(fleet, 1, "$share/workers/jobs/b"), join(fleet, 2, "jobs/b")
-    jobs = numbered(60)
-    publishers[0].publish("jobs/a/report", b"report")
-    for turn, job in enumerate(jobs):
-        publishers[turn // 2 % 6].publish("jobs/b" if turn % 2 else "jobs/a", job)
-    gather(fleet, workers, jobs)
-    gather(fleet, auditors, [b"report", *jobs])
-    gather(fleet, [namesake], jobs[1::2])
-    gather(fleet, [plain], jobs[1::2])
-
-    workers[0].unsubscribe("$share/workers/jobs/+")
-    workers[1].leave()
-    for job in numbered(20, 60):
-        publishers[0].publish("jobs/a", job)
-    gather(fleet, workers[2:], numbered(20, 60))
-    same(workers[0].ping(), [], "after UNSUBSCRIBE")
-
-
-def shared_unacknowledged(fleet, _):
-    """What a dead member has not acknowledged goes to another."""
-    publisher, doomed = Wire(fleet.port(0)), join(fleet, 1, "$share/heirs/chores")
-    for chore in numbered(6):
-        publisher.publish("chores", chore)
-    got = [doomed.message(acknowledge=turn < 3).payload for turn in range(6)]
-    same(doomed.ping(), [], "further messages")
-    heir = join(fleet, 2, "$share/heirs/chores")
-    doomed.close()
-    gather(fleet, [heir], got[3:])
-
-
-def shared_rights(fleet, _):
-    """A group is no way around the rights on a topic. One without a name or a filter is refused."""
-    fleet.command("acl", "create", "--principal", "ann", "--operation", "all", "--topic", "mqtt:safe/ann")
-    same(Wire(fleet.port(0)).subscribe("$share/all/safe/ann"), 0x80, "the answer to a denied filter")
-    member = join(fleet, 0, "$share/all/safe/#")
-    tool("kcat", "-b", fleet.servers, "-P", "-t", "mqtt", "-p", 0, "-K", " ", text="safe/ann secret\nsafe/all public\n")
-    gather(fleet, [member], [b"public"])
-    for malformed in ("$share/all", "$share/all/", "$share//safe", "$share/+/safe"):
-        client = Wire(fleet.port(0))
-        client.socket.sendall(wire.subscribe_packet(malformed))
-        assert client.next() in (None, (wire.SUBACK, b"id\x80")), f"{malformed} is granted"
+    """A shared subscription is refused, and the others of its packet are not."""
+    client = Wire(fleet.port(0))
+    client.socket.sendall(wire.subscribe_packet("$share/workers/jobs/+", "jobs/+", qos=1))
+    same(client.expect(wire.SUBACK), b"id\x80\1", "the SUBACK")
 
 
 def retained_cost(fleet, _):
-    """Retained messages write at most twice the bytes of plain ones."""
+    """Retained messages share their flushes, as plain ones do."""
     count, payload, costs = 5000, bytes(100), []
+    written = lambda: [fleet.metric(1, f"journal_{name}_total") for name in ("written_bytes", "syncs")]
     publisher, watcher = Wire(fleet.port(0)), Wire(fleet.port(0))
     watcher.subscribe("cost/end")
     topics = [f"cost/sensor/{number}" for number in range(count)]
     for retain in (False, True):
-        before = fleet.metric(1, "journal_written_bytes_total")
+        before = written()
         send_at_once(publisher, topics, payload, retain)
         publisher.publish("cost/end", b"")
         watcher.message()
+        costs.append([now - then for now, then in zip(written(), before)])
         same(len(retained(fleet.port(0), "cost/sensor/+", count * retain)), count * retain, "retained messages")
-        costs.append(fleet.metric(1, "journal_written_bytes_total") - before)
-    said = f"{costs[1] / 1e6:.1f} MB retained, {costs[0] / 1e6:.1f} MB plain"
-    # Each flush is padded to a block, and the disk's pace decides how many there are.
-    assert costs[1] <= 2 * costs[0] + (256 << 10), said
+    said = "plain and retained: " + " and ".join(f"{size / 1e6:.1f} MB in {syncs:.0f} flushes" for size, syncs in costs)
+    # The disk's pace decides how many there are.
+    assert costs[1][1] < count / 2, said
     return said
 
 

@@ -228,12 +228,12 @@ def versions(fleet, _):
     """A refusal is a CONNACK and then the end (3.2.2-5). What follows the refused CONNECT has no effect (3.1.4-5)."""
     refused, served = [(wire.CONNACK, b"\0\1")], [(wire.CONNACK, b"\0\0")]
     rows = {f"3.1.2-2 the level {level}": (connect(CLEAN, "c", level=level), [refused]) for level in (0, 3, 6)}
-    rows["3.1.2-2 a bridge's level 0x84"] = (connect(CLEAN, "c", level=0x84), [refused, served])
+    rows["3.1.2-2 a bridge's level 0x84"] = (connect(CLEAN, "c", level=0x84), [served])
+    rows["MQTT 3.1, which older devices speak"] = (connect(CLEAN, "c", protocol="MQIsdp", level=3), [served])
     rows["3.1.2-1 another protocol"] = (connect(CLEAN, "c", protocol="MQXX"), [refused, []])
     rows["3.1.3-8 a stored session without a client id"] = (connect(0, ""), [[(wire.CONNACK, b"\0\2")]])
     if not isinstance(fleet, wire.Mosquitto):
-        rows["3.1.2-2 MQTT 3.1"] = (connect(CLEAN, "c", protocol="MQIsdp", level=3), [refused])
-        rows["3.1.2-2 a bridge of MQTT 3.1"] = (connect(CLEAN, "c", protocol="MQIsdp", level=0x83), [refused])
+        rows["3.1.2-2 level 4 under the name of MQTT 3.1"] = (connect(CLEAN, "c", protocol="MQIsdp"), [refused])
         # Its properties, here a Receive Maximum, come before the client id.
         rows["3.1.2-2 MQTT 5"] = (connect(CLEAN, level=5, tail=b"\3\x21\0\x14" + text("c")), [refused])
     watcher = Wire(fleet.port(0))
