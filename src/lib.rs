@@ -37,11 +37,15 @@
 #[cfg(any(test, doctest))]
 mod manual;
 
+#[doc(inline)]
+pub use highwater_base::Wiping;
 #[cfg(feature = "raft")]
 #[doc(inline)]
 pub use highwater_base::handle::{Error, ErrorKind, Outcome, Pending, Result};
+// `self` takes only the module, and not the macro of that name.
 #[doc(inline)]
-pub use highwater_base::{Wiping, error};
+#[rustfmt::skip]
+pub use highwater_base::error::{self};
 #[cfg(feature = "cli")]
 #[doc(inline)]
 pub use highwater_cli::run;

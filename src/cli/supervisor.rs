@@ -190,7 +190,10 @@ impl<'a> Supervisor<'a> {
             match needs_restart {
                 true => highwater_base::warn!("`{key}` stays {old}: the change to {new} needs a restart"),
                 // The new level would hide its own announcement.
-                false if key == "log.level" && !tracing::enabled!(tracing::Level::INFO) => {
+                false
+                    if key == "log.level"
+                        && !tracing::enabled!(target: "highwater::cli::supervisor", tracing::Level::INFO) =>
+                {
                     highwater_base::warn!("`{key}` changed from {old} to {new}")
                 }
                 false => highwater_base::info!("`{key}` changed from {old} to {new}"),

@@ -9,6 +9,12 @@ fn any<T>() -> T {
     unreachable!("nothing here is called")
 }
 
+/// No release has a macro, so a program may import its own under the name of a module.
+mod beside_a_macro {
+    use highwater::error;
+    use tracing::error;
+}
+
 mod release_4281d30 {
     use super::any;
     include!("4281d30/names.rs");
