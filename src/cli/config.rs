@@ -17,7 +17,7 @@ use super::supervisor_command::SupervisorCommand;
 use super::values::key_and_value;
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_node::config::declared::{Authority, authority_of};
-use highwater_node::config::from_kafka::{add_default_listener, render, translate};
+use highwater_node::config::from_kafka::{NodeHints, add_default_listener, render, translate};
 use highwater_node::config::reload::{ConfigDifference, effective};
 use highwater_node::config::{Memory, Origin, memory_limit, render_effective, render_reference};
 use highwater_node::runtime::boot::{check_files, plan_cores};
@@ -163,7 +163,7 @@ impl NodesArgs {
 fn from_kafka(file: &Path) -> Result<String, Failure> {
     let mut properties = read_kafka_file(file)?;
     add_default_listener(&mut properties);
-    let translation = translate(properties, None).map_err(|why| refused(why.to_string()))?;
+    let translation = translate(properties, NodeHints::default()).map_err(|why| refused(why.to_string()))?;
     if translation.keys.iter().all(|key| key.source.origin == Origin::Default) {
         let why = "has none of a Kafka broker's settings that have a counterpart, such as `log.dirs=` or `listeners=`";
         return Err(refused(format!("{} {why}", file.display())));

@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::config_file::{load_or_refuse, read_kafka_file};
 use super::output::refused;
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_node::config::from_kafka::{
-    Property, Translation, add_default_listener, read_variables, translate,
+    NodeHints, Property, Translation, add_default_listener, read_variables, translate,
 };
 use highwater_node::config::{LoadedConfig, Origin, Setting, Sources, load_over, own_keys};
 use highwater_node::runtime::data_dir::LOCK;
@@ -26,6 +26,11 @@ const PROPERTIES_FILES: [&str; 2] =
 /// Where they mount a volume without setting `log.dirs`.
 const DATA_DIRS: [&str; 4] =
     ["/bitnami/kafka/data", "/var/lib/kafka/data", "/tmp/kraft-combined-logs", "/tmp/kafka-logs"];
+/// The search for a data directory goes this deep into a volume, and looks at this many entries of a folder.
+const SEARCH_DEPTH_MAX: usize = 2;
+const SEARCH_ENTRIES_MAX: usize = 256;
+/// The variables with the id of a Kafka cluster, from the highest precedence down.
+const CLUSTER_IDS: [&str; 3] = ["CLUSTER_ID", "KAFKA_CLUSTER_ID", "KAFKA_KRAFT_CLUSTER_ID"];
 const DATA_DIR: &str = "storage.data_dir";
 const CLIENT_KEYS: [&str; 2] = ["cluster.client_addr", "cluster.client_addr_advertised"];
 const CLUSTER_KEYS: [&str; 5] = [
@@ -45,15 +50,50 @@ pub(super) struct NodeConfig {
 
 /// Loads the configuration. The flags in `sources` are those of the entry point.
 pub(super) fn load(sources: &Sources) -> Result<NodeConfig, Failure> {
-    let variables = read_variables(&sources.env);
-    let file = PROPERTIES_FILES.iter().map(Path::new).find(|path| path.is_file());
     let own_dir = sources.flags.iter().rfind(|flag| flag.path == DATA_DIR).map_or("", |flag| &flag.value);
     let own_dir = Path::new(own_dir);
     let is_mounted = |dir: &&str| volume_of(Path::new(dir)).is_some_and(|at| !own_dir.starts_with(at));
     let volume = DATA_DIRS.into_iter().find(is_mounted);
+    let named_dir = own_keys(sources).remove(DATA_DIR).map(|(value, _)| PathBuf::from(value));
+    let is_marked = [own_dir].into_iter().chain(named_dir.as_deref()).any(|dir| dir.join(MARKER).exists());
+    let mut config = load_layers(sources, own_dir, volume, is_marked)?;
+
+    let data_dir = &config.loaded.config.storage.data_dir;
+    let shown = data_dir.display().to_string();
+    let is_named = named_dir.as_ref() == Some(data_dir)
+        || config.translated.iter().flatten().any(|key| *key == format!("{DATA_DIR}={shown}"));
+    // Nodes may share a volume, so a directory that the user has named may be new on purpose.
+    let warning = match (!holds_node(data_dir)).then(find_marked_node).flatten() {
+        Some(other) if is_named => Some(format!(
+            "{} holds the data of a node, but this one starts empty in {shown}",
+            other.display()
+        )),
+        Some(other) => {
+            return Err(refused(format!(
+                "{0} holds the data of a node, but this one would start empty in {shown}: set \
+                 HIGHWATER_STORAGE_DATA_DIR to {0}, or to the directory for a new node",
+                other.display()
+            )));
+        }
+        None => volume
+            .filter(|dir| volume_of(Path::new(dir)) != volume_of(data_dir))
+            .map(|dir| format!("the volume for {dir} is not used: the node has its data in {shown}")),
+    };
+    config.loaded.warnings.extend(warning);
+    Ok(config)
+}
+
+fn load_layers(
+    sources: &Sources,
+    own_dir: &Path,
+    volume: Option<&str>,
+    is_marked: bool,
+) -> Result<NodeConfig, Failure> {
+    let variables = read_variables(&sources.env);
+    let file = PROPERTIES_FILES.iter().map(Path::new).find(|path| path.is_file());
     let labels: Vec<String> =
         variables.iter().map(Property::label).chain(file.map(|path| path.display().to_string())).collect();
-    if is_older(own_dir) || (labels.is_empty() && volume.is_none() && !own_dir.join(MARKER).exists()) {
+    if is_older(own_dir) || (labels.is_empty() && volume.is_none() && !is_marked) {
         return without_kafkas(sources, &labels);
     }
     let mut properties = file.map(read_kafka_file).transpose()?.unwrap_or_default();
@@ -101,12 +141,12 @@ fn with_kafkas(
     if properties.iter().any(Property::is_bitnamis) {
         add_default_listener(&mut properties);
     }
-    let cluster_id =
-        sources.env.iter().find(|(name, _)| name == "CLUSTER_ID" || name == "KAFKA_KRAFT_CLUSTER_ID");
-    let mut kafkas =
-        translate(properties, own_address().as_deref()).map_err(|why| refused(why.to_string()))?;
-    let own = own_keys(sources);
-    yield_to(&own, &mut kafkas);
+    properties.retain(|it| !CLUSTER_IDS.contains(&&*it.label()));
+    let (own, own_host) = (own_keys(sources), own_address());
+    let wants_cluster = own.get("cluster.mode").is_some_and(|(mode, _)| mode.eq_ignore_ascii_case("cluster"));
+    let hints = NodeHints { own_host: own_host.as_deref(), is_member: wants_cluster };
+    let mut kafkas = translate(properties, hints).map_err(|why| refused(why.to_string()))?;
+    yield_to(&own, wants_cluster, &mut kafkas);
 
     let mut user = Sources { flags: Vec::new(), ..sources.clone() };
     let (mut defaults, mut warnings) = (sources.flags.clone(), Vec::new());
@@ -121,7 +161,7 @@ fn with_kafkas(
         warnings.extend(other.map(|(_, origin)| format!("ignoring `{DATA_DIR}` ({origin}): {why}")));
         user.flags.push(setting(DATA_DIR, dir.display()));
     }
-    let is_member = kafkas.value("cluster.mode") == Some("cluster");
+    let is_member = kafkas.value("cluster.seeds").is_some();
     if kafkas.value("kafka.listeners").is_some() || own.contains_key("kafka.listeners") {
         defaults.retain(|flag| !CLIENT_KEYS.contains(&&*flag.path));
     } else if is_member || kafkas.value("cluster.client_addr").is_some() {
@@ -131,16 +171,20 @@ fn with_kafkas(
         warnings.extend(move_admin_port(&mut defaults, &kafkas));
     }
     let has_own_security = own.keys().any(|path| path.starts_with("security.") || *path == "kafka.listeners");
+    let variable =
+        |wanted: &&str| sources.env.iter().find(|(name, id)| name == wanted && !id.trim().is_empty());
+    let mut ids = CLUSTER_IDS.iter().filter_map(variable);
     // Such a Kafka cluster admits whoever knows its id. One that protects anything needs a real secret.
     if is_member && !has_own_security && !kafkas.is_protected {
-        let id = cluster_id.map_or("", |(_, id)| id);
+        let (knows, id) =
+            ids.next().map_or((String::new(), ""), |(name, id)| (format!(" and knows {name}"), id.trim()));
         defaults.push(setting("security.cluster_secret", format!("Kafka's cluster id: {id}")));
-        warnings.push(
-            "as with Kafka's PLAINTEXT controllers, whoever reaches this node and knows the cluster's id can join the \
-             cluster; to prevent that, give all nodes the same HIGHWATER_SECURITY_CLUSTER_SECRET"
-                .into(),
-        );
+        warnings.push(format!(
+            "as with Kafka's PLAINTEXT controllers, whoever reaches this node{knows} can join the cluster; to prevent \
+             that, give all nodes the same HIGHWATER_SECURITY_CLUSTER_SECRET, and restart them together"
+        ));
     }
+    warnings.extend(ids.map(|(name, _)| format!("ignoring {name}: a cluster makes its own id")));
     warnings.extend(describe(&kafkas));
     let keys = Vec::from_iter(kafkas.keys.iter().map(|key| (key.path, &*key.value, &key.source.origin)));
     // The warnings say what to do instead of an ignored setting, such as a key store, whose lack is the problem.
@@ -159,9 +203,10 @@ fn with_kafkas(
 }
 
 /// Withdraws the translated keys that the user has set, and those that would defeat the user's.
-fn yield_to(own: &BTreeMap<&'static str, (String, Origin)>, kafkas: &mut Translation) {
+fn yield_to(own: &BTreeMap<&'static str, (String, Origin)>, wants_cluster: bool, kafkas: &mut Translation) {
     for (&path, (_, origin)) in own {
         let rivals: &[&str] = match path {
+            "cluster.mode" if wants_cluster => continue,
             "cluster.mode" | "cluster.seeds" => &CLUSTER_KEYS,
             "cluster.topic_defaults.partitions" => &["kafka.auto_create_partitions"],
             "kafka.listeners" => &CLIENT_KEYS,
@@ -203,7 +248,9 @@ fn describe(kafkas: &Translation) -> Vec<String> {
 
 /// Returns a warning if a node that the entry point has not configured has variables that it would have applied.
 pub(super) fn unread_variables(env: &[(String, String)]) -> Option<String> {
-    let is_setting = |it: &Property| translate(vec![it.clone()], None).map_or(true, |it| !it.keys.is_empty());
+    let is_setting = |it: &Property| {
+        translate(vec![it.clone()], NodeHints::default()).map_or(true, |it| !it.keys.is_empty())
+    };
     let variables = read_variables(env);
     // A developer's shell may have KAFKA_HOME and the like, which are not meant for the node.
     variables.iter().any(is_setting).then(|| {
@@ -252,13 +299,41 @@ fn is_older(dir: &Path) -> bool {
     holds_node(dir) && !dir.join(MARKER).exists()
 }
 
+/// Returns a directory on some volume that holds a node which was made with Kafka's settings.
+fn find_marked_node() -> Option<PathBuf> {
+    fn search(dir: &Path, depth: usize) -> Option<PathBuf> {
+        if dir.join(MARKER).exists() && holds_node(dir) {
+            return Some(dir.into());
+        }
+        let depth = depth.checked_sub(1)?;
+        let entries = fs::read_dir(dir).ok()?.take(SEARCH_ENTRIES_MAX).flatten();
+        let mut folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        folders.find_map(|folder| search(&folder.path(), depth))
+    }
+    let is_kernels = |point: &Path| ["/proc", "/sys", "/dev"].iter().any(|top| point.starts_with(top));
+    let points = mount_points();
+    points
+        .iter()
+        .map(Path::new)
+        .filter(|point| !is_kernels(point))
+        .find_map(|point| search(point, SEARCH_DEPTH_MAX))
+}
+
+/// Returns the mount points other than `/`.
+fn mount_points() -> Vec<String> {
+    let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = String::from_utf8_lossy(&mounts);
+    let points = mounts.lines().filter_map(|line| Some(line.split(' ').nth(4)?.replace("\\040", " ")));
+    points.filter(|point| point != "/").collect()
+}
+
 /// Returns the nearest mount point at or above `dir`, but not `/` or `/tmp`, which do not outlive a container.
 fn volume_of(dir: &Path) -> Option<String> {
     let dir = std::path::absolute(dir).ok()?;
-    let mounts = fs::read("/proc/self/mountinfo").ok()?;
-    let mounts = String::from_utf8_lossy(&mounts);
-    let points = mounts.lines().filter_map(|line| Some(line.split(' ').nth(4)?.replace("\\040", " ")));
-    points.filter(|point| point != "/" && point != "/tmp" && dir.starts_with(point)).max_by_key(String::len)
+    mount_points()
+        .into_iter()
+        .filter(|point| point != "/tmp" && dir.starts_with(point))
+        .max_by_key(String::len)
 }
 
 /// Returns the container's only IPv4 address, if its host name is the 12 hex digits that the engine made up. Only other

@@ -201,6 +201,60 @@ class InKafkasPlace(Isolated):
             self.assertIn(words, node.log.read_text())
             self.assertEqual("cluster.rack" in node.log.read_text(), name == "newer")
 
+    def test_a_node_does_not_leave_its_data_in_silence_when_the_variable_or_the_volumes_change(self):
+        run("install", "-d", "-o", str(self.image.user), self.work / "data")
+        node = Container(self, "a", {"KAFKA_LOG_DIRS": "/data/kafka"}, {"/data": self.work / "data"}).start().wait_until_ok()
+        node.exec("highwater", "topic", "create", "t", "--timeout", str(SECONDS_MAX))
+        node.stop()
+        del node.env["KAFKA_LOG_DIRS"]
+        node.start()
+        wait_for("a refusal or a start", lambda: node.process.poll() is not None or get(f"http://{node.ip}:9094/readyz")[0] == 200)
+        self.assertIn("set HIGHWATER_STORAGE_DATA_DIR to /data/kafka", node.log.read_text())
+        node.env["HIGHWATER_STORAGE_DATA_DIR"] = "/data/kafka"
+        self.assertIn('topic "t"', kcat(node.start().wait_until_ok().ip, "-L"))
+        node.stop()
+        node.env["HIGHWATER_STORAGE_DATA_DIR"] = "/var/lib/highwater/data"
+        node.start().wait_until_ok().stop()
+        self.assertIn("/data/kafka holds the data of a node, but this one starts empty", node.log.read_text())
+
+        mounts = {"/var/lib/highwater": node.mounts["/var/lib/highwater"], "/bitnami": self.work / "data"}
+        again = Container(self, "b", mounts=mounts).start().wait_until_ok()
+        self.assertIn("the volume for /bitnami/kafka/data is not used", again.log.read_text())
+
+    def test_a_broker_joins_a_controller_that_is_a_broker_too_as_its_log_advises(self):
+        def without_id(number):
+            return {name: value for name, value in apache(number, f"k{number}", "1@k1:29093").items() if name != "CLUSTER_ID"}
+
+        first = self.service("k1", without_id(1) | {"HIGHWATER_CLUSTER_MODE": "cluster"})
+        second = self.service("k2", without_id(2) | {"KAFKA_PROCESS_ROLES": "broker", "KAFKA_LISTENERS": "PLAINTEXT://:19092,PLAINTEXT_HOST://:9092"})
+        first.start().wait_until_ok()
+        second.start().wait_until_ok()
+        self.assertIn("k2:9093", first.exec("highwater", "cluster", "status"))
+        for words in "(HIGHWATER_CLUSTER_MODE) there", "connect to 0.0.0.0:9093", "whoever reaches this node can join":
+            self.assertIn(words, second.log.read_text())
+
+    def test_the_log_says_what_becomes_of_the_quorum_and_of_the_clusters_id(self):
+        def first_lines(name, env):
+            node = self.service(name, env).start()
+            wait_for("the first lines", lambda: "starting node" in node.log.read_text() or node.process.poll() is not None)
+            node.process.kill()
+            return node.log.read_text()
+
+        dynamic = apache(2, "a", voters="") | {"KAFKA_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS": "b:29093"}
+        log = first_lines("a", dynamic)
+        for words in "runs alone, even if b:29093 is another node", "ignoring CLUSTER_ID":
+            self.assertIn(words, log)
+        self.assertNotIn("runs alone", first_lines("b", dynamic | apache(1, "b", voters="")))
+        for name, variable in ("c", "KAFKA_CLUSTER_ID"), ("d", "KAFKA_KRAFT_CLUSTER_ID"):
+            log = first_lines(name, BITNAMI | {
+                variable: "c2V2ZW50ZWVuIGxldHRlcg",
+                "KAFKA_CFG_CONTROLLER_QUORUM_VOTERS": f"0@{name}:9093,1@e:9093",
+                "KAFKA_CFG_LISTENERS": f"PLAINTEXT://:9092,CONTROLLER://{name}:9093",
+            })
+            for words in f"and knows {variable}", "CONTROLLER binds every address":
+                self.assertIn(words, log)
+            self.assertNotIn(f"ignoring {variable}", log)
+
     def test_a_translated_properties_file_runs_a_node(self):
         properties = "# für später\r\nbroker.id = 3\r\nlog.dirs=/var/lib/highwater/data\r\nnum.io.threads=8\r\n"
         (self.work / "server.properties").write_bytes(properties.encode("latin-1"))

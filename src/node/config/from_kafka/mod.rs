@@ -17,15 +17,23 @@ pub use translation::{TranslatedKey, Translation};
 
 use super::layers::Problems;
 
-/// Translates `properties`, of which later ones win. `own_host` is advertised by a listener that names no host;
-/// without it, the node advertises its host name.
+/// What is known of the node besides Kafka's settings.
+#[derive(Clone, Copy, Default)]
+pub struct NodeHints<'a> {
+    /// Advertised by a listener that names no host. Without it, the node advertises its host name.
+    pub own_host: Option<&'a str>,
+    /// Whether the node belongs to a cluster even if it is its own only controller.
+    pub is_member: bool,
+}
+
+/// Translates `properties`, of which later ones win.
 ///
 /// # Errors
 /// Fails for values that Kafka would refuse too, or that our keys do not take.
-pub fn translate(properties: Vec<Property>, own_host: Option<&str>) -> Result<Translation, Problems> {
+pub fn translate(properties: Vec<Property>, hints: NodeHints<'_>) -> Result<Translation, Problems> {
     let mut out = Translation { rest: properties, ..Translation::default() };
     values::translate(&mut out);
-    network::translate(&mut out, own_host);
+    network::translate(&mut out, hints);
     if !out.problems.is_empty() {
         return Err(Problems(out.problems));
     }

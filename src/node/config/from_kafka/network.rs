@@ -3,6 +3,7 @@
 use std::marker::PhantomData;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use super::NodeHints;
 use super::properties::Property;
 use super::translation::Translation;
 use crate::config::layers::Origin;
@@ -73,7 +74,7 @@ fn endpoints(out: &mut Translation, source: Option<&Property>) -> Vec<Endpoint> 
     all
 }
 
-pub(super) fn translate(out: &mut Translation, own_host: Option<&str>) {
+pub(super) fn translate(out: &mut Translation, NodeHints { own_host, is_member }: NodeHints<'_>) {
     let (bound, told) = (out.take("listeners"), out.take("advertised.listeners"));
     let (mut listeners, advertised) = (endpoints(out, bound.as_ref()), endpoints(out, told.as_ref()));
     match &told {
@@ -113,7 +114,8 @@ pub(super) fn translate(out: &mut Translation, own_host: Option<&str>) {
         out.ports.push(CLIENT_PORT);
         out.ignored.extend(map.map(|map| (map, "there are no `listeners`".into())));
     }
-    quorum(out, controllers.into_iter().next());
+    let hosts = Vec::from_iter(listeners.iter().chain(&advertised).filter_map(|it| it.host.as_deref()));
+    quorum(out, controllers.into_iter().next(), &hosts, is_member);
 }
 
 /// Returns the protocol that `map` gives the listener `name`, or else the one that it is named after.
@@ -167,9 +169,7 @@ fn client_listeners(
         listeners.push(listener);
     }
     let named = all.iter().find(|(own, _)| own.addr().is_none());
-    let note = named.map(|(own, _)| {
-        format!("listener {} binds every address, because host names are not resolved", shorten(&own.name))
-    });
+    let note = named.map(|(own, _)| binds_every_address(own));
     match &listeners[..] {
         [] => {}
         [only] if only.name == DEFAULT_LISTENER && only.protocol == SecurityProtocol::Plaintext => {
@@ -182,8 +182,13 @@ fn client_listeners(
     }
 }
 
+fn binds_every_address(listener: &Endpoint) -> String {
+    format!("listener {} binds every address, because host names are not resolved", shorten(&listener.name))
+}
+
 /// Makes the node a member of a cluster whose seeds are Kafka's controllers, unless it is its own only controller.
-fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>) {
+/// `hosts` are those of the node's listeners.
+fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>, hosts: &[&str], is_member: bool) {
     let Some(source) = out.take_first(&["controller.quorum.voters", "controller.quorum.bootstrap.servers"])
     else {
         return;
@@ -196,10 +201,22 @@ fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>) {
     }
     let voters: Vec<(&str, &str)> =
         source.items().take(ITEMS_MAX).map(|voter| voter.split_once('@').unwrap_or(("", voter))).collect();
-    if voters.len() == 1 && is_broker && is_controller {
-        return out.set("cluster.mode", "standalone", &source);
+    let own = voters.iter().find(|(id, _)| Some(*id) == out.value("cluster.node_id"));
+    let advice = "for a cluster, set `cluster.mode: cluster` (HIGHWATER_CLUSTER_MODE)";
+    if let [(_, at)] = voters[..]
+        && is_broker
+        && is_controller
+        && !is_member
+    {
+        // In a dynamic quorum, every controller may name just the first one.
+        let is_own_host = |host: &str| ["localhost", "127.0.0.1"].iter().chain(hosts).any(|it| *it == host);
+        let is_own = own.is_some() || HostPort::parse(at).is_some_and(|at| is_own_host(&at.host));
+        let note = format!("the node runs alone, even if {} is another node; {advice} on each", shorten(at));
+        return out.set_with_note("cluster.mode", "standalone", &source, (!is_own).then_some(note));
     }
-    out.set("cluster.mode", "cluster", &source);
+    let note = (voters.len() == 1 && !is_controller && !is_member)
+        .then(|| format!("if the only controller is a broker too, it runs alone; {advice} there"));
+    out.set_with_note("cluster.mode", "cluster", &source, note);
     out.set("cluster.seeds", &Vec::from_iter(voters.iter().map(|(_, at)| *at)).join(","), &source);
     if let Some(roles) = roles.as_ref().filter(|_| is_broker != is_controller) {
         out.set("cluster.roles", if is_broker { "leader-eligible,replica-eligible" } else { "voter" }, roles);
@@ -210,8 +227,11 @@ fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>) {
     let addr =
         listener.as_ref().map_or((Ipv4Addr::UNSPECIFIED, free_port).into(), |(own, _)| own.addr_or_any());
     out.ports.push(addr.port());
-    out.set("cluster.cluster_addr", &addr.to_string(), &source);
-    let own = voters.iter().find(|(id, _)| Some(*id) == out.value("cluster.node_id"));
+    let note = match &listener {
+        None => Some(format!("other nodes connect to {addr}, which Kafka does not open")),
+        Some((own, _)) => own.addr().is_none().then(|| binds_every_address(own)),
+    };
+    out.set_with_note("cluster.cluster_addr", &addr.to_string(), &source, note);
     let own = own.map(|(_, at)| at.to_string()).or_else(|| Some(listener?.1.advertised(None)?.to_string()));
     if let Some(own) = own {
         out.set("cluster.cluster_addr_advertised", &own, &source);

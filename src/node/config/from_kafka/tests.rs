@@ -4,7 +4,7 @@ use crate::config::{Config, Sources};
 use crate::metadata::node_config;
 
 fn yaml(properties: &str) -> Result<String, String> {
-    let translated = translate(read_properties("f", properties), None);
+    let translated = translate(read_properties("f", properties), NodeHints::default());
     translated.map(|it| render(&it)).map_err(|problems| problems.to_string())
 }
 
@@ -47,8 +47,11 @@ fn variables_of_both_images_are_read_but_not_those_of_a_kubernetes_service() {
         ("KAFKA_ADVERTISED_LISTENERS", "PLAINTEXT://b:29092"),
         ("PATH", "/bin"),
     ];
-    let found =
-        translate(read_variables(&env.map(|(name, value)| (name.into(), value.into()))), None).unwrap();
+    let found = translate(
+        read_variables(&env.map(|(name, value)| (name.into(), value.into()))),
+        NodeHints::default(),
+    )
+    .unwrap();
     assert_eq!(found.value("cluster.topic_defaults.partitions"), Some("2"));
     assert_eq!(found.value("cluster.client_addr"), Some("0.0.0.0:29092"));
     assert_eq!(Vec::from_iter(found.ignored.iter().map(|(it, _)| &*it.name)), ["a_b-c.d", "num.partitions"]);
@@ -63,7 +66,8 @@ fn each_name_that_an_error_leads_to_a_key_is_translated_to_that_key() {
             "default.replication.factor" | "num.partitions" => "3",
             _ => "200000",
         };
-        let found = translate(read_properties("f", &format!("{name}={value}")), None).unwrap();
+        let found =
+            translate(read_properties("f", &format!("{name}={value}")), NodeHints::default()).unwrap();
         assert!(found.value(path).is_some() && found.ignored.is_empty(), "{name}");
     }
 }
