@@ -256,6 +256,14 @@ class Installed(unittest.TestCase):
         self.assertNotIn("fsGroup", self.pod_spec()["securityContext"])
         wait_for("the pods", lambda: len(self.pods()) == len(PODS))
 
+    def test_the_notes_warn_when_protection_is_given_but_off_or_is_lost_in_an_upgrade(self):
+        notes = self.helm("install", {"tls": {"existingSecret": "own"}, "logins": {"existingSecret": "own"}})
+        self.assertNotIn("WARNING", self.helm("upgrade", LOGINS))
+        notes += self.helm("upgrade", {"tls": None})
+        for section in "tls", "logins":
+            self.assertIn(f"no effect without {section}.enabled=true", notes)
+            self.assertIn(f"this upgrade switches {section} off", notes)
+
     def test_an_older_certificate_gets_further_names_only_on_request(self):
         def names():
             return self.read("certificates/highwater", "apis/cert-manager.io/v1")["spec"]["dnsNames"]
