@@ -546,6 +546,17 @@ fn no_file_lies_beside_a_folder_of_its_name() {
     assert!(beside.is_empty(), "move each into its folder as mod.rs: {beside:?}");
 }
 
+/// A crate is packaged with its own folder only, and Git for Windows turns a link into a file with a path in it.
+#[test]
+fn the_built_in_profiles_are_copies_of_those_in_tuning() {
+    for entry in fs::read_dir(Path::new(ROOT).join("src/node/config/profiles")).unwrap() {
+        let copy = entry.unwrap().path();
+        let original = Path::new(ROOT).join("tuning").join(copy.file_name().unwrap());
+        let is_copy = !copy.is_symlink() && fs::read(&copy).unwrap() == fs::read(&original).unwrap();
+        assert!(is_copy, "replace {} with a copy of {}", copy.display(), original.display());
+    }
+}
+
 #[test]
 fn modules_do_not_import_each_other_in_circles() {
     for package in &PACKAGES {
