@@ -33,7 +33,7 @@ pub struct Post {
 }
 
 /// One connection of a client. A later one has a higher epoch.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq)]
+#[derive(Archive, Serialize, Deserialize, Clone)]
 pub struct Author {
     pub client: String,
     pub epoch: u64,

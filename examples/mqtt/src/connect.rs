@@ -44,6 +44,7 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
             .frame_bytes(PACKET_BYTES_MAX)
             .idle(Duration::MAX)
             .linger(Duration::from_secs(60))
+            .farewell(Duration::from_secs(3))
     }
 
     async fn serve(&self, session: Session) -> Result<()> {
@@ -103,8 +104,7 @@ impl<const TLS: bool> Protocol for Mqtt<TLS> {
         session.send(&connack(was_present, ConnectCode::Accepted));
         session.keep_alive((keep_alive_s > 0).then(|| Duration::from_millis(1500) * keep_alive_s.into()));
         let outcome = connection.run(&mut takeover).await;
-        // A malformed packet does not undo those before it.
-        outcome.and(connection.requests.finish_all().await)
+        outcome.and(connection.finish().await)
     }
 }
 

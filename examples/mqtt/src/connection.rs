@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
-use highwater::service::PushReceiver;
+use highwater::service::{Answering, PushReceiver};
 use highwater::{Error, Result, Session};
 
-use crate::commands::{Author, Change, Command, Message, Origin, Post};
+use crate::commands::{Answer, Author, Change, Command, Message, Origin, Post};
 use crate::deliveries::Deliveries;
 use crate::packets::{self, PINGRESP, PUBACK, PUBCOMP, PUBREC, Packet, SUBACK, UNSUBACK, ack};
 use crate::requests::{Request, Requests};
@@ -42,7 +42,7 @@ impl Connection<'_> {
                 biased;
                 frame = session.next_frame(), if !self.requests.is_full() => {
                     if !self.on_frame(frame.as_deref()).await? {
-                        return self.requests.finish_all().await;
+                        return Ok(());
                     }
                 }
                 outcome = self.requests.finish_next(), if !self.requests.is_empty() => outcome?,
@@ -50,11 +50,26 @@ impl Connection<'_> {
                 outcome = self.deliveries.deliver_next(), if may_deliver => outcome?,
                 () = async {}, if self.deliveries.is_holding() => self.deliveries.release_held().await?,
                 () = &mut save_is_due, if self.deliveries.is_stored => {
-                    self.deliveries.save_in_background();
+                    drop(self.deliveries.save_if_moved());
                     save_is_due.set(session.sleep(SAVE_EVERY));
                 }
             }
         }
+    }
+
+    /// Returns once all is committed, since the node may be about to stop. A malformed packet does not undo earlier ones.
+    pub async fn finish(&mut self) -> Result<()> {
+        self.requests.finish_all().await?;
+        for call in self.last_calls() {
+            call.await?;
+        }
+        Ok(())
+    }
+
+    fn last_calls(&mut self) -> impl Iterator<Item = Answering<Answer>> + use<> {
+        let has_will = std::mem::take(&mut self.has_will) && self.stored.version > 1;
+        let saved = self.deliveries.save_if_moved();
+        saved.into_iter().chain(has_will.then(|| self.stored.change(Change::PublishWill)))
     }
 
     /// The client has connected again. What it has sent here before, such as acknowledgements and DISCONNECT, still counts.
@@ -150,12 +165,9 @@ impl Connection<'_> {
     }
 }
 
-/// This also runs when the engine ends the connection, for instance at its keep-alive.
+/// The engine drops the task when it ends the connection, for instance at its keep-alive.
 impl Drop for Connection<'_> {
     fn drop(&mut self) {
-        self.deliveries.save_in_background();
-        if self.has_will && self.stored.version > 1 {
-            drop(self.stored.change(Change::PublishWill));
-        }
+        drop(self.last_calls());
     }
 }

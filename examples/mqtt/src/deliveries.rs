@@ -205,7 +205,7 @@ impl Deliveries {
     }
 
     /// Gets a page for each of the first searches. A SUBACK waits for this, so that what is published after it does not
-    /// also come as a retained message.
+    /// also come from these as a retained message.
     pub async fn look_up_retained(&mut self) -> Result<()> {
         for ((_, index), of) in
             self.searches.iter_mut().take(SEARCHES_MAX).filter(|(_, of)| of.page.is_none())
@@ -352,11 +352,9 @@ impl Deliveries {
     }
 
     /// If such a save fails, messages with QoS 0 and 1 may come again.
-    pub fn save_in_background(&mut self) {
+    pub fn save_if_moved(&mut self) -> Option<Answering<Answer>> {
         let has_moved = !self.filters.is_empty() && self.subscription.positions() != self.saved.positions;
-        if self.is_stored && (has_moved || self.progress != self.saved) {
-            drop(self.save());
-        }
+        (self.is_stored && (has_moved || self.progress != self.saved)).then(|| self.save())
     }
 }
 

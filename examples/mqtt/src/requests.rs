@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::SystemTime;
 
 use highwater::api::{Delivery, Producer};
@@ -25,6 +25,7 @@ const CORE_BYTES: usize = 8 << 20;
 /// How many packets of one client may wait, and what each costs beside its bytes.
 const REQUESTS_MAX: usize = 1024;
 const REQUEST_BYTES: usize = 256;
+const LARGE_BYTES: usize = 64 << 10;
 /// How often a retained message waits for a will that it replaces.
 const WILL_CHECKS_MAX: u8 = 20;
 
@@ -45,10 +46,17 @@ impl Core {
             Some(producer) => producer,
             None => known.insert(broker.producer(MESSAGES)?.buffer_bytes(2 * CORE_BYTES).open()?),
         };
-        records::with_record(&post.message, &post.origin, |record| {
+        let mut delivery = records::with_record(&post.message, &post.origin, |record| {
             let enqueued = producer.try_enqueue(record.partition(partition));
             enqueued.map_err(|_| Error::other("the disk is too far behind to take its message"))
-        })
+        })?;
+        // A record that is too large fails at once, and later ones must not go on without it.
+        if post.message.payload.len() >= LARGE_BYTES
+            && let Poll::Ready(placed) = Pin::new(&mut delivery).poll(&mut Context::from_waker(Waker::noop()))
+        {
+            placed?;
+        }
+        Ok(delivery)
     }
 }
 
@@ -134,7 +142,14 @@ impl<'a> Requests<'a> {
     /// Acknowledges the oldest request. Giving up the wait loses nothing.
     pub async fn finish_next(&mut self) -> Result<()> {
         poll_fn(|cx| {
-            while self.poll_begin(cx)?.is_ready() {}
+            while let Poll::Ready(outcome) = self.poll_begin(cx) {
+                match outcome {
+                    Ok(()) => {}
+                    // The request stays, and fails again when the earlier ones are acknowledged.
+                    Err(_) if !self.begun.is_empty() => break,
+                    Err(error) => return Poll::Ready(Err(error)),
+                }
+            }
             match self.begun.front_mut() {
                 Some((Commit::Call(call), ..)) => ready!(Pin::new(call).poll(cx))?.check()?,
                 Some((Commit::Record(delivery), ..)) => {

@@ -41,7 +41,15 @@ impl RetainedMessages {
     }
 
     pub fn is_set_by_another(&self, topic: &str, author: &Author, since_ms: i64) -> bool {
-        self.set_at_ms.get(topic).is_some_and(|at_ms| *at_ms >= since_ms) && self.by_topic[topic].0 != *author
+        let is_recent = self.set_at_ms.get(topic).is_some_and(|at_ms| *at_ms >= since_ms);
+        is_recent && self.by_topic[topic].0.client != author.client || self.is_outdated(topic, author)
+    }
+
+    /// A node that stood still may pass on a message that its client has since replaced through another node.
+    fn is_outdated(&self, topic: &str, author: &Author) -> bool {
+        self.by_topic
+            .get(topic)
+            .is_some_and(|(known, _)| known.client == author.client && known.epoch > author.epoch)
     }
 
     /// An empty payload deletes. Returns `false` if there is no room.
@@ -49,8 +57,7 @@ impl RetainedMessages {
         let size =
             |author: &Author, of: &Message| author.client.len() + 2 * of.topic.len() + of.payload.len() + 256;
         let old = self.by_topic.get(&message.topic);
-        // A node that stood still may pass on a message that its client has since replaced through another node.
-        if old.is_some_and(|(known, _)| known.client == author.client && known.epoch > author.epoch) {
+        if self.is_outdated(&message.topic, &author) {
             return true;
         }
         let others = self.bytes - old.map_or(0, |(author, message)| size(author, message));

@@ -28,6 +28,7 @@ mod connection;
 mod consumer;
 mod coordinator;
 mod events;
+mod farewell;
 mod group;
 mod handle_env;
 mod host;
@@ -190,6 +191,7 @@ pub struct Engine {
     resident: Option<AnyResidentQueues>,
     /// Whether the topics of each of the program's services are there.
     services: BTreeMap<String, watch::Receiver<Result<()>>>,
+    farewell: Arc<farewell::Farewell>,
     _claims: CoreClaims,
 }
 
@@ -202,7 +204,7 @@ impl Engine {
         let mut engine = Self::launch(settings)?;
         match block_on(engine.ready()) {
             true => Ok(engine),
-            false => Err(engine.join().err().unwrap_or(NodeError::ControlPanicked).into()),
+            false => Err(engine.stop_and_join().err().unwrap_or(NodeError::ControlPanicked).into()),
         }
     }
 
@@ -250,6 +252,7 @@ impl Engine {
             ready: node.ready.clone(),
             advice: advice::of(&loaded.config, &plan),
             resident,
+            farewell: Arc::clone(&hosts.farewell),
             node: Some(node),
             _claims: claims,
         })
@@ -406,9 +409,7 @@ impl Engine {
     /// # Errors
     /// When the node had already ended, or did not stop cleanly. The error says why.
     pub fn stop(mut self) -> Result<(), NodeError> {
-        // A node that has ended takes no commands, so this may fail; `join` returns why the node ended.
-        let _ = block_on(self.commands.send(Command::Stop));
-        self.join()
+        self.stop_and_join()
     }
 
     /// Stops the node like [`Engine::stop`], without blocking the calling thread.
@@ -422,22 +423,19 @@ impl Engine {
         outcome
     }
 
-    fn join(&mut self) -> Result<(), NodeError> {
-        match self.node.take() {
-            Some(node) => node.control.join().unwrap_or(Err(NodeError::ControlPanicked)),
-            None => Ok(()),
-        }
+    fn stop_and_join(&mut self) -> Result<(), NodeError> {
+        let Some(node) = self.node.take() else { return Ok(()) };
+        self.farewell.run(&self.env.gates);
+        // A node that has ended takes no commands, so this may fail; `join` returns why the node ended.
+        let _ = block_on(self.commands.send(Command::Stop));
+        node.control.join().unwrap_or(Err(NodeError::ControlPanicked))
     }
 }
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        if self.node.is_some() {
-            // A node that has ended takes no commands.
-            let _ = block_on(self.commands.send(Command::Stop));
-            if let Err(error) = self.join() {
-                highwater_base::error!(%error, "the node did not stop cleanly");
-            }
+        if let Err(error) = self.stop_and_join() {
+            highwater_base::error!(%error, "the node did not stop cleanly");
         }
     }
 }

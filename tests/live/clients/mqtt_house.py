@@ -157,6 +157,30 @@ def backlog_restart(fleet, _):
     same([device.message().payload for _ in range(36)], numbered(36), "the backlog")
 
 
+def clean_stop(fleet, _):
+    """What was delivered before a stop does not come again."""
+    publisher, lamp = Wire(fleet.port(0)), Wire(fleet.port(0), "toggled", clean=False)
+    lamp.subscribe("toggle")
+    for qos, payload in enumerate(numbered(10)):
+        publisher.publish("toggle", payload, qos % 2)
+    same([lamp.message().payload for _ in range(10)] + lamp.ping(), numbered(10), "the first delivery")
+    restart(fleet, fleet.stop)
+    lamp = fleet.connect("toggled", clean=False)
+    fleet.connect().publish("toggle", b"end")
+    same(lamp.payloads_before(b"end"), [], "repeats")
+
+
+def will_after_return(fleet, _):
+    """What an earlier connection of the same client has retained does not outdate a will."""
+    for is_first in (True, False):
+        device = Wire(fleet.port(0), "silent", will=("silent/state", "offline"), retain_will=True)
+        if is_first:
+            device.publish("silent/state", b"online", retain=True)
+            device.leave()
+    restart(fleet, fleet.kill)
+    fleet.until("the will", lambda: retained(fleet.port(0), "silent/state", 1) == {"silent/state": b"offline"})
+
+
 def stay_online(fleet, end, house):
     def appear(kind, number, life):
         topic = f"{house}/{kind}/{number}"

@@ -65,3 +65,29 @@ fn blocking_on_a_core_is_refused_by_name() {
     let served = Served::start("blocking", "", Script(block));
     assert!(receive(&served.connect()).unwrap().contains("use `.await`"));
 }
+
+#[test]
+fn a_farewell_lets_a_session_finish_before_its_node_stops() {
+    #[derive(Clone)]
+    struct Parting;
+
+    impl Protocol for Parting {
+        fn connection_limits(&self) -> highwater::api::ProtocolLimits {
+            highwater::api::ProtocolLimits::default().farewell(Duration::from_secs(120))
+        }
+
+        async fn serve(&self, session: Session) -> Result<()> {
+            session.send(b"hello");
+            while session.next_frame().await.is_some() {}
+            let placed = session.producer("t")?.open()?.publish(highwater::Record::new("last")).await?;
+            session.send(format!("stored at {}", placed.offset).as_bytes());
+            Ok(())
+        }
+    }
+
+    let Served { engine, home: _home } = Served::start("farewell", "", Parting);
+    let client = std::net::TcpStream::connect(engine.addresses().protocols[0]).unwrap();
+    assert_eq!(receive(&client).unwrap(), "hello");
+    engine.stop().unwrap();
+    assert_eq!([receive(&client), receive(&client)], [Some("stored at 0".into()), None]);
+}

@@ -15,6 +15,7 @@ use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate};
 use highwater_shards::time::Instant;
 
+use super::farewell::Farewell;
 use super::handle_env::HandleEnv;
 use super::routes::LeaderRoutes;
 use crate::metadata::image::Image;
@@ -26,12 +27,13 @@ pub(super) struct HostsShared {
     /// Set once the node has booted, with the ports of its protocols.
     node: OnceLock<(Arc<HandleEnv>, Vec<u16>)>,
     mail: Vec<SegQueue<HostMail>>,
+    pub farewell: Arc<Farewell>,
 }
 
 impl HostsShared {
     pub fn new(folder: PathBuf, shards: usize) -> Arc<Self> {
         let mail = std::iter::repeat_with(SegQueue::new).take(shards).collect();
-        Arc::new(Self { folder, node: OnceLock::new(), mail })
+        Arc::new(Self { folder, node: OnceLock::new(), mail, farewell: Arc::default() })
     }
 
     pub fn driver(self: &Arc<Self>, shard: ShardId) -> Box<dyn HostDriver> {

@@ -38,6 +38,7 @@ const TIMER: Token = Token(0);
 const FEEDS: ConnId = ConnId::INSIDE;
 
 pub(in crate::api) struct RunningSession {
+    conn: ConnId,
     session: Session,
     tasks: FuturesUnordered<SessionTask>,
     waker: Waker,
@@ -157,6 +158,10 @@ impl Drop for RunningSession {
         shared.inbound.borrow_mut().close();
         shared.close_output();
         shared.core.connections.update(|open| open - 1);
+        if shared.core.limits.farewell.is_some() {
+            shared.core.untold.borrow_mut().remove(&self.conn);
+            shared.core.context.hosts.farewell.on_closed();
+        }
         shared.core.context.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -189,10 +194,15 @@ impl<P: Protocol> ProtocolFront<P> {
             close_log: RefCell::default(),
             large_frames: RefCell::default(),
             connections: Cell::new(0),
+            untold: RefCell::default(),
             unsent_bytes: Cell::new(0),
             events: RefCell::default(),
         };
         Self { protocol: Rc::new(protocol), core: Rc::new(core), woken, feeds_waker }
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.core.limits.farewell.is_some() && self.core.context.hosts.farewell.has_begun()
     }
 
     /// Applies an event to a connection, and polls the tasks that it wakes without a way through the queue.
@@ -233,7 +243,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
 
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Option<RunningSession> {
         let ProtocolCoreState { context, limits, connections, .. } = &*self.core;
-        let Some(env) = context.hosts.env() else {
+        let Some(env) = context.hosts.env().filter(|_| !self.is_leaving()) else {
             cx.close(CloseReason::Stopping);
             return None;
         };
@@ -247,6 +257,10 @@ impl<P: Protocol> Front for ProtocolFront<P> {
             return None;
         }
         connections.update(|open| open + 1);
+        if let Some(time) = limits.farewell {
+            context.hosts.farewell.on_opened(time);
+            self.core.untold.borrow_mut().insert(cx.conn);
+        }
         self.core.count("opened", 1);
         cx.limit_frames(limits.frame_bytes.try_into().ok());
         let waker = SessionWaker::new(&self.woken, cx.conn);
@@ -255,6 +269,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         // The first poll comes after the client's certificate.
         session.add_task(async move { protocol.serve(served).await }, true);
         Some(RunningSession {
+            conn: cx.conn,
             session,
             tasks: FuturesUnordered::new(),
             waker: waker.into(),
@@ -307,6 +322,9 @@ impl<P: Protocol> Front for ProtocolFront<P> {
     }
 
     fn on_knock(&mut self, wake: &mut dyn FnMut(ConnId)) {
+        if self.is_leaving() {
+            self.core.untold.take().into_iter().for_each(&mut *wake);
+        }
         let mut are_feeds_due = false;
         for conn in self.woken.drain() {
             if conn == FEEDS {
@@ -329,7 +347,12 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         _: Token,
         _: Answer,
     ) {
-        Self::step(cx, running, |_| {});
+        let is_leaving = self.is_leaving();
+        Self::step(cx, running, |running| {
+            if is_leaving {
+                running.session.shared.inbound.borrow_mut().end();
+            }
+        });
     }
 
     fn on_reply(

@@ -14,12 +14,13 @@ mod wakes;
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use highwater_shards::ids::ConnId;
 use highwater_shards::shard::ShardMemory;
 use highwater_shards::time::Instant;
 
@@ -74,6 +75,7 @@ pub struct ProtocolLimits {
     connections: usize,
     idle: Option<Duration>,
     linger: Duration,
+    farewell: Option<Duration>,
 }
 
 /// Longer times are cut to this, so that deadlines do not overflow.
@@ -82,7 +84,14 @@ const TIME_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 impl Default for ProtocolLimits {
     fn default() -> Self {
         let linger = Duration::from_secs(10);
-        Self { frame_bytes: usize::MAX, unsent_bytes: 64 << 10, connections: usize::MAX, idle: None, linger }
+        Self {
+            frame_bytes: usize::MAX,
+            unsent_bytes: 64 << 10,
+            connections: usize::MAX,
+            idle: None,
+            linger,
+            farewell: None,
+        }
     }
 }
 
@@ -111,6 +120,12 @@ impl ProtocolLimits {
     /// How long a session may make no progress after its client has hung up. The default is 10 s.
     pub fn linger(self, time: Duration) -> Self {
         Self { linger: time.min(TIME_MAX), ..self }
+    }
+
+    /// Before the node stops, ends each session's input as if its client had hung up, and waits up to `time` for the
+    /// sessions to return. Their calls still commit then. By default a stop drops their tasks.
+    pub fn farewell(self, time: Duration) -> Self {
+        Self { farewell: Some(time.min(TIME_MAX)), ..self }
     }
 }
 
@@ -147,6 +162,8 @@ struct ProtocolCoreState {
     close_log: RefCell<close_log::CloseLog>,
     large_frames: RefCell<inbound::LargeFrames>,
     connections: Cell<u64>,
+    /// The sessions that are still to hear of a farewell.
+    untold: RefCell<BTreeSet<ConnId>>,
     unsent_bytes: Cell<usize>,
     events: RefCell<BTreeMap<&'static str, u64>>,
 }

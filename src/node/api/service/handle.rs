@@ -440,7 +440,7 @@ impl CallQueues {
         }
         let why = format!(
             "a command or query may have 512 KiB, and this one has {bytes} bytes. For up to 8 MiB, set \
-             {BATCH_BYTES_MAX} of the service's topic to twice the size"
+             {BATCH_BYTES_MAX} to twice the size: first for the topics that the service emits to, then for its own"
         );
         Err(self.error(partition, ErrorKind::Invalid, &why))
     }
