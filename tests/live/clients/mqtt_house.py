@@ -16,7 +16,6 @@ from mqtt_wire import (
     publish_packet,
     retained,
     same,
-    tool,
 )
 
 # Longer than the engine waits for a process that it no longer hears from.

@@ -2,8 +2,10 @@
 
 use std::cell::RefCell;
 use std::net::Shutdown;
+use std::time::Duration;
 
-use highwater::{Record, Result, Session, Start};
+use highwater::api::ProtocolLimits;
+use highwater::{Protocol, Record, Result, Session, Start};
 
 use super::{Script, Served, receive, send};
 
@@ -72,14 +74,14 @@ fn a_farewell_lets_a_session_finish_before_its_node_stops() {
     struct Parting;
 
     impl Protocol for Parting {
-        fn connection_limits(&self) -> highwater::api::ProtocolLimits {
-            highwater::api::ProtocolLimits::default().farewell(Duration::from_secs(120))
+        fn connection_limits(&self) -> ProtocolLimits {
+            ProtocolLimits::default().farewell(Duration::from_secs(120))
         }
 
         async fn serve(&self, session: Session) -> Result<()> {
             session.send(b"hello");
             while session.next_frame().await.is_some() {}
-            let placed = session.producer("t")?.open()?.publish(highwater::Record::new("last")).await?;
+            let placed = session.producer("t")?.open()?.publish(Record::new("last")).await?;
             session.send(format!("stored at {}", placed.offset).as_bytes());
             Ok(())
         }
