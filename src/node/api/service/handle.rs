@@ -432,10 +432,9 @@ impl CallQueues {
     #[cold]
     fn check_large(&self, partition: u32, bytes: usize) -> Result<()> {
         let image = self.env.image();
-        // A `Remote` may not know the cluster's default.
-        let topic = image.topic(&self.name).filter(|topic| topic.config.contains_key(BATCH_BYTES_MAX));
-        let batch_bytes_max = topic.map_or(0, |topic| self.env.batch_bytes_max(topic, &image));
-        if bytes <= LARGE_BYTES_MAX.min(batch_bytes_max / 2) {
+        // The log itself takes all that its node does, and the setting was checked against that.
+        let setting = image.topic(&self.name).and_then(|topic| topic.config.get(BATCH_BYTES_MAX));
+        if bytes <= LARGE_BYTES_MAX.min(setting.and_then(|bytes| bytes.parse().ok()).unwrap_or(0) / 2) {
             return Ok(());
         }
         let why = format!(
