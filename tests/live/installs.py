@@ -113,6 +113,10 @@ class Installed(unittest.TestCase):
         for name in PODS:
             self.report(name, name in names)
         wait_for("the controller to count", lambda: self.stateful_set()["status"].get("readyReplicas", 0) == len(names))
+        self.wait_until_healthy(len(names))
+
+    def wait_until_healthy(self, count):
+        wait_for("the budget", lambda: self.read("poddisruptionbudgets/highwater", "apis/policy/v1")["status"]["currentHealthy"] == count)
 
     def replace(self, name):
         """Ends a pod, and returns the image of its successor."""
@@ -203,6 +207,25 @@ class Installed(unittest.TestCase):
         self.assertRegex(self.replace("highwater-1"), ":new$")
         self.leave_ready(PODS)
         self.helm("upgrade", {"image": {"tag": "newer"}})
+
+    def test_a_pod_that_is_stopping_counts_as_down(self):
+        self.install_on(3, {})
+        self.leave_ready(PODS)
+        # A pod stays ready during its preStop hook.
+        self.kubectl("delete pod highwater-0 --wait=false")
+        self.wait_until_healthy(2)
+        self.assertIn("only 2 of 3 pods", self.helm("upgrade", {"image": {"tag": "new"}}, status=1))
+        self.assertEqual(self.stopping(), ["highwater-0"])
+
+    def test_a_pod_that_is_down_is_seen_without_the_stateful_set(self):
+        self.install_on(3, {})
+        self.leave_ready(PODS[1:])
+        self.kubectl("delete statefulset highwater --cascade=orphan")
+        values = {"storage": {"size": "200Gi"}, "image": {"tag": "new"}}
+        self.assertIn("only 2 of 3 pods", self.helm("upgrade", values, status=1))
+        self.report("highwater-0", True)
+        self.wait_until_healthy(3)
+        self.helm("upgrade", values)
 
     def test_a_first_install_waits_for_three_hosts_and_keeps_that_rule(self):
         def is_refused(pod):

@@ -132,12 +132,21 @@ ones, and no disruption budget holds it. Takes a list of the root and the checks
 {{- $set := $root.Found.set }}
 {{- $all := max (dig "spec" "replicas" 0 $set) (dig "status" "replicas" 0 $set) }}
 {{- $ready := dig "status" "readyReplicas" 0 $set | int64 }}
+{{- /* The budget leaves out a pod in preStop, which is still ready, and counts pods whose StatefulSet was deleted. */}}
+{{- $budget := lookup "policy/v1" "PodDisruptionBudget" $root.Release.Namespace (include "highwater.name" $root) }}
+{{- $healthy := dig "status" "currentHealthy" 0 $budget | int64 }}
+{{- if not $set }}
+  {{- $all = $root.Found.nodes | default (min $root.Values.nodes 3) | int64 }}
+  {{- $ready = $healthy }}
+{{- else if $healthy }}
+  {{- $ready = min $ready $healthy }}
+{{- end }}
 {{- $changes := ne (dig "metadata" "annotations" "checksum/pods" "" $set) (last .) }}
 {{- /* If no pod is ready, a rollout has nothing to stop. */}}
 {{- if and $changes (gt $ready 0) (lt $ready $all) (ne (int $root.Values.repairRevision) $root.Release.Revision) }}
   {{- $kubectl := print "kubectl -n " $root.Release.Namespace }}
-  {{- $why := printf "only %d of %d pods are ready, and this upgrade would stop another one, which can stop the cluster." $ready $all }}
-  {{- $wait := printf "Try again when `%s get pods` shows all as ready." $kubectl }}
+  {{- $why := printf "only %d of %d pods are ready, and this upgrade may stop another one, which can stop the cluster." $ready $all }}
+  {{- $wait := printf "Try again when `%s get pods` shows all as ready and none as Terminating." $kubectl }}
   {{- $repair := printf "If this upgrade is the repair, add `--set repairRevision=%d`, and then delete the pods that are down, so that they get it first." $root.Release.Revision }}
   {{- fail (list $why $wait $repair | join " ") }}
 {{- end }}
