@@ -196,7 +196,7 @@ fn answer(
             })
             .collect(),
         cluster_id: Some(image.cluster_id.clone()),
-        controller_id: brokers.controller().unwrap_or(-1),
+        controller_id: brokers.controller_for(kafka.config.listener(header.conn)).unwrap_or(-1),
         topics,
         cluster_authorized_operations: kafka.operations_if(
             request.include_cluster_authorized_operations,
@@ -290,7 +290,7 @@ pub(super) fn describe_cluster(
     let shown = image.nodes.values().filter(|node| request.include_fenced_brokers || !node.fenced);
     Ok(header.answer(&DescribeClusterResponse {
         cluster_id: image.cluster_id.clone(),
-        controller_id: brokers.controller().unwrap_or(-1),
+        controller_id: brokers.controller_for(kafka.config.listener(header.conn)).unwrap_or(-1),
         brokers: shown
             .flat_map(|node| {
                 Brokers::of(node, kafka.config.listener(header.conn)).map(|(broker_id, at)| {

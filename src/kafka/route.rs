@@ -184,8 +184,20 @@ impl Brokers<'_> {
     /// clients. Otherwise it is any node that serves clients, because every node forwards such changes to the
     /// controller. `None` if no node can serve clients.
     pub fn controller(&self) -> Option<i32> {
+        self.controller_among(|_| true)
+    }
+
+    /// Like [`Self::controller`], but prefers the nodes that have `listener`, because its clients know no others.
+    pub(crate) fn controller_for(&self, listener: &Listener) -> Option<i32> {
+        let listens =
+            |node: NodeId| self.image.nodes.get(&node).is_some_and(|info| Self::listens(info, listener));
+        self.controller_among(listens).or_else(|| self.controller())
+    }
+
+    fn controller_among(&self, is_candidate: impl Fn(NodeId) -> bool) -> Option<i32> {
         let nodes = || {
-            self.image.controller.into_iter().chain([self.local_node]).chain(self.image.nodes.keys().copied())
+            let preferred = self.image.controller.into_iter().chain([self.local_node]);
+            preferred.chain(self.image.nodes.keys().copied()).filter(|node| is_candidate(*node))
         };
         // A client asks when a stopping node closes its connection, and librdkafka then keeps the answer for minutes.
         let staying = nodes().find(|node| self.image.is_active(*node));

@@ -155,6 +155,18 @@ class InKafkasPlace(Isolated):
         self.assertEqual(len(partition["replicas"]), 3)
         self.assertIn("HIGHWATER_SECURITY_CLUSTER_SECRET", nodes[0].log.read_text())
 
+    def test_apaches_separate_controller(self):
+        alone = {"KAFKA_PROCESS_ROLES": "controller", "KAFKA_LISTENERS": "CONTROLLER://:29093", "KAFKA_ADVERTISED_LISTENERS": ""}
+        serving = {"KAFKA_PROCESS_ROLES": "broker", "KAFKA_LISTENERS": "PLAINTEXT://:19092,PLAINTEXT_HOST://:9092"}
+        controller = self.service("controller", apache(1, voters="1@controller:29093") | alone)
+        broker = self.service("broker", apache(2, voters="1@controller:29093") | serving)
+        controller.start().wait_until_ok()
+        broker.start().wait_until_ok()
+        self.forward("127.0.0.1", 9092, f"{broker.ip}:9092")
+        self.assert_reached("broker:19092", "localhost:9092")
+        # Admin clients wait until the controller is among the brokers.
+        self.assertIn("broker 2 at localhost:9092 (controller)", kcat("localhost:9092", "-L"))
+
     def test_bitnamis_single_node_keeps_its_data_in_its_volume(self):
         node = self.service("kafka", BITNAMI, ["/bitnami"], ID).start().wait_until_ok()
         self.forward("127.0.0.1", 9092, f"{node.ip}:9092")
