@@ -2,6 +2,7 @@
 """Runs the image as docs/run.md does: image.py BINARY. It needs root, kcat, socat, iproute2 and libseccomp."""
 
 import json
+import socket
 
 from containers import (
     PROFILE,
@@ -166,6 +167,8 @@ class InKafkasPlace(Isolated):
         self.assert_reached("broker:19092", "localhost:9092")
         # Admin clients wait until the controller is among the brokers.
         self.assertIn("broker 2 at localhost:9092 (controller)", kcat("localhost:9092", "-L"))
+        self.assertIn(" 1 brokers", kcat(f"{broker.ip}:19092", "-L"))
+        self.assertRaises(ConnectionRefusedError, socket.create_connection, (controller.ip, 9092))
 
     def test_bitnamis_single_node_keeps_its_data_in_its_volume(self):
         node = self.service("kafka", BITNAMI, ["/bitnami"], ID).start().wait_until_ok()

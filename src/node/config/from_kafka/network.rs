@@ -171,7 +171,13 @@ fn client_listeners(
     let named = all.iter().find(|(own, _)| own.addr().is_none());
     let note = named.map(|(own, _)| binds_every_address(own));
     match &listeners[..] {
-        [] => {}
+        // A node needs a listener, but the default one would bypass the brokers' logins. No client's has this name.
+        [] => {
+            let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, CLIENT_PORT));
+            let local = vec![Listener::new("CONTROLLER", addr, SecurityProtocol::Plaintext)];
+            let note = format!("no listener is for clients, so they connect only at {addr}, without a login");
+            out.set_with_note("kafka.listeners", &ListenersShape.show(&local), source, Some(note));
+        }
         [only] if only.name == DEFAULT_LISTENER && only.protocol == SecurityProtocol::Plaintext => {
             out.set_with_note("cluster.client_addr", &only.addr.to_string(), source, note);
             if let Some(advertised) = &only.advertised {

@@ -129,7 +129,10 @@ fn controllers_become_seeds_unless_the_node_is_its_only_one() {
     let cluster = "cluster: {mode: cluster, seeds: ['a:7', 'b:7'], ";
     means(
         &(node(2, "controller", "1@a:7,2@b:7") + "listeners=CONTROLLER://:7"),
-        &format!("{cluster}node_id: 2, roles: [voter], cluster_addr: ':7', cluster_addr_advertised: 'b:7'}}"),
+        &format!(
+            "{cluster}node_id: 2, roles: [voter], cluster_addr: ':7', cluster_addr_advertised: 'b:7'}}\n\
+             kafka: {{listeners: {{CONTROLLER: {{addr: '127.0.0.1:9092', protocol: PLAINTEXT}}}}}}"
+        ),
     );
     means(
         &(node(3, "broker", "1@a:7,2@b:7") + "listeners=PLAINTEXT://:9093\n"),
