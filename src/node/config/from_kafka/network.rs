@@ -239,7 +239,25 @@ fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>, hosts: 
     };
     out.set_with_note("cluster.cluster_addr", &addr.to_string(), &source, note);
     let own = own.map(|(_, at)| at.to_string()).or_else(|| Some(listener?.1.advertised(None)?.to_string()));
-    if let Some(own) = own {
+    // A dynamic quorum has no ids, and a node founds the cluster only if it advertises one of the seeds.
+    let is_own_seed = |seed: &&str| {
+        is_controller
+            && HostPort::parse(seed)
+                .is_some_and(|at| at.port == addr.port() && hosts.contains(&at.host.as_str()))
+    };
+    let own_seed = voters.iter().map(|(_, at)| *at).find(is_own_seed).map(str::to_owned);
+    if let Some(own) = own.or_else(|| initial_controller(out)).or(own_seed) {
         out.set("cluster.cluster_addr_advertised", &own, &source);
     }
+}
+
+/// Takes this node's address from Bitnami's `KAFKA_INITIAL_CONTROLLERS`, whose items are `id@host:port:directory`.
+fn initial_controller(out: &mut Translation) -> Option<String> {
+    const NAME: &str = "initial.controllers";
+    let prefix = format!("{}@", out.value("cluster.node_id")?);
+    let all = out.rest.iter().rfind(|it| it.name == NAME)?;
+    let item = all.items().find_map(|item| item.strip_prefix(prefix.as_str()))?;
+    let address = HostPort::parse(item.rsplit_once(':')?.0)?;
+    out.take(NAME);
+    Some(address.to_string())
 }

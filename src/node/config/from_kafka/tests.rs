@@ -143,6 +143,18 @@ fn controllers_become_seeds_unless_the_node_is_its_only_one() {
 }
 
 #[test]
+fn a_controller_of_a_dynamic_quorum_advertises_its_own_seed() {
+    let node = "node.id=2\nprocess.roles=broker,controller\ncontroller.quorum.bootstrap.servers=a:7,b:7\n\
+                listeners=PLAINTEXT://:1,CONTROLLER://:7";
+    for hint in ["initial.controllers=1@a:7:x,2@b:7:y", "advertised.listeners=PLAINTEXT://b:1"] {
+        let found =
+            translate(read_properties("f", &format!("{node}\n{hint}")), NodeHints::default()).unwrap();
+        assert_eq!(found.value("cluster.cluster_addr_advertised"), Some("b:7"), "{hint}");
+        assert!(found.ignored.is_empty(), "{hint}");
+    }
+}
+
+#[test]
 fn ignored_settings_are_named_and_their_values_are_not_shown() {
     let text = yaml(
         "num.io.threads=8\nssl.key.password=swordfish\nsasl.jaas.config=M required\nswordfish;\nnode.id=1",
