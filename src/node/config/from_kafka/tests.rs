@@ -121,6 +121,11 @@ fn listeners_keep_their_addresses_and_their_protection() {
 }
 
 #[test]
+fn a_distinguished_name_stays_one_superuser() {
+    means("super.users=User:CN=a,OU=b;User:c", "security: {superusers: ['CN=a,OU=b', c]}");
+}
+
+#[test]
 fn controllers_become_seeds_unless_the_node_is_its_only_one() {
     let node = |id, roles, voters| {
         format!("node.id={id}\nprocess.roles={roles}\ncontroller.quorum.voters={voters}\n")

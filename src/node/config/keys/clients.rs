@@ -153,10 +153,12 @@ impl ValueShape for UserNamesShape {
     }
 
     fn show(&self, value: &Self::Value) -> String {
-        format!(
-            "[{}]",
-            value.iter().map(|name| quote(&format!("User:{name}"))).collect::<Vec<_>>().join(", ")
-        )
+        let item = |name: &String| {
+            let text = quote(&format!("User:{name}"));
+            // In a list, a bare comma would split a distinguished name.
+            if text.starts_with("User:") && text.contains(',') { format!("'{text}'") } else { text }
+        };
+        format!("[{}]", value.iter().map(item).collect::<Vec<_>>().join(", "))
     }
 }
 
