@@ -21,8 +21,13 @@ use highwater_node::runtime::data_dir::LOCK;
 /// An empty file in a data directory that was first made with Kafka's settings.
 const MARKER: &str = "from-kafka";
 /// Where the users of Kafka's images mount a properties file.
-const PROPERTIES_FILES: [&str; 2] =
-    ["/mnt/shared/config/server.properties", "/bitnami/kafka/config/server.properties"];
+const PROPERTIES_FILES: [&str; 5] = [
+    "/mnt/shared/config/server.properties",
+    "/bitnami/kafka/config/server.properties",
+    "/opt/bitnami/kafka/config/server.properties",
+    "/opt/kafka/config/server.properties",
+    "/etc/kafka/server.properties",
+];
 /// Where they mount a volume without setting `log.dirs`.
 const DATA_DIRS: [&str; 4] =
     ["/bitnami/kafka/data", "/var/lib/kafka/data", "/tmp/kraft-combined-logs", "/tmp/kafka-logs"];

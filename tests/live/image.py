@@ -203,6 +203,13 @@ class InKafkasPlace(Isolated):
         self.assertIn(MONTH_MS, get(f"http://{node.ip}:9094/api/topic?name=t")[1])
         self.assertIn("ignoring KAFKA_NUM_PARTITIONS: outranked", node.log.read_text())
 
+    def test_a_file_that_is_mounted_over_kafkas_own_is_read(self):
+        (self.work / "server.properties").write_text("node.id=5\n")
+        for folder in "/opt/bitnami/kafka/config", "/opt/kafka/config", "/etc/kafka":
+            node = Container(self, "broker", mounts={f"{folder}/server.properties": self.work / "server.properties"})
+            node.start().wait_until_ok().stop()
+            self.assertIn("starting node 5", node.log.read_text())
+
     def test_a_node_stays_with_its_data_and_an_older_one_only_names_the_variables(self):
         added = {"KAFKA_LOG_DIRS": "/tmp/kafka-logs", "KAFKA_BROKER_RACK": "r1"}
         for name, first, words in ("older", {}, "ignoring KAFKA_BROKER_RACK, "), ("newer", {"KAFKA_NODE_ID": "1"}, "cluster.rack=r1"):
