@@ -69,6 +69,15 @@ pub enum Source {
     Retained { topic: String },
 }
 
+/// What a new connection does to an earlier one of its client.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq)]
+pub enum Claim {
+    Ask,
+    Force,
+    /// Nothing. The client has given this attempt up, so the other connection may well be its later one.
+    Yield,
+}
+
 #[derive(Archive, Serialize, Deserialize)]
 pub enum Command {
     /// Version 1's `Join`, which is always forced.
@@ -86,7 +95,7 @@ pub enum Command {
         address: Address,
         client: String,
         is_clean: bool,
-        is_forced: bool,
+        claim: Claim,
         will: Option<Message>,
     },
     /// Retains a will, unless another connection has set its topic since `dead_since_ms`.

@@ -6,7 +6,7 @@ use highwater::api::{Operation, ProtocolLimits, Resource};
 use highwater::service::{Address, ServiceHandle, partition};
 use highwater::{Error, ErrorKind, Protocol, Result, Session};
 
-use crate::commands::{Answer, Author, Change, Command, Joined, Message};
+use crate::commands::{Answer, Author, Change, Claim, Command, Joined, Message};
 use crate::connection::Connection;
 use crate::deliveries::Deliveries;
 use crate::packets::{self, Connect, ConnectCode, Packet, connack};
@@ -150,9 +150,14 @@ async fn join(
     let home = partition(address.partition());
     let (mut asks, mut idle_asks, mut progress) = (0, 0, 0);
     loop {
-        let is_forced = asks == ASKS_MAX || idle_asks == IDLE_ASKS_MAX;
+        let claim = match asks == ASKS_MAX || idle_asks == IDLE_ASKS_MAX {
+            // The first ask only looks, so that the end of an attempt that was given up has time to arrive.
+            _ if asks == 0 || session.has_left() => Claim::Yield,
+            true => Claim::Force,
+            false => Claim::Ask,
+        };
         let (client, will) = (client.to_owned(), will.clone());
-        let join = Command::Join { address, client: client.clone(), is_clean, is_forced, will: will.clone() };
+        let join = Command::Join { address, client: client.clone(), is_clean, claim, will: will.clone() };
         let answer = match service.call(home, &join).await {
             // The partition keeps version 1 until all nodes have this program.
             Err(error) if error.kind() == ErrorKind::Invalid => {
@@ -164,6 +169,9 @@ async fn join(
             Answer::Joined(joined) => return Ok((2, *joined)),
             Answer::Connected(resumed) => {
                 return Ok((1, Joined { resumed: *resumed, unreleased: [].into(), is_emitting: true }));
+            }
+            Answer::Busy(_) if session.has_left() => {
+                return Err(Error::other("it has given up waiting for its session"));
             }
             Answer::Busy(published) => {
                 idle_asks = if published == progress { idle_asks + 1 } else { 0 };

@@ -76,17 +76,24 @@ impl Connection<'_> {
     async fn hand_over(&mut self) -> Result<()> {
         self.requests.is_direct = false;
         let (session, mut quiet) = (self.session.clone(), 0);
-        while quiet < 2 {
+        let mut has_left = false;
+        while quiet < 2 && !has_left {
             tokio::select! {
                 biased;
                 frame = session.next_frame(), if !self.requests.is_full() => {
-                    quiet = if self.on_frame(frame.as_deref()).await? { 0 } else { 2 };
+                    (quiet, has_left) = (0, !self.on_frame(frame.as_deref()).await?);
                 }
                 outcome = self.requests.finish_next(), if !self.requests.is_empty() => outcome?,
                 () = session.sleep(QUIET), if self.requests.is_empty() => quiet += 1,
             }
         }
         self.requests.finish_all().await?;
+        if !has_left {
+            session.log_refusal(format_args!(
+                "a new connection has taken its client id {:?}",
+                self.author.client
+            ));
+        }
         if !session.has_room() {
             session.disconnect();
         }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
 use std::rc::Rc;
+use std::time::Duration;
 
 use highwater::api::{Operation, Resource, Subscription};
 use highwater::service::{Answering, Key as _, partition};
@@ -24,6 +25,9 @@ const FILTER_BYTES_MAX: usize = 4 << 20;
 /// How many searches are under way. They share a commit.
 const SEARCHES_MAX: usize = 8;
 const HELD_BYTES_MAX: usize = 32 << 10;
+/// How often a message in flight is looked for beyond the log's end, which a new leader may not know yet.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+const LOOKS_MAX: u32 = 100;
 
 /// The search of one partition for the retained messages of a new filter.
 struct RetainedSearch {
@@ -48,6 +52,7 @@ pub struct Deliveries {
     /// What an earlier connection has left in flight, and the search for the first of it, if that was retained.
     to_repeat: VecDeque<InFlight>,
     repeat_search: Option<Answering<Page>>,
+    vain_looks: u32,
     searches: BTreeMap<(String, u32), RetainedSearch>,
     retained: VecDeque<Message>,
     /// The packets that wait for the next save.
@@ -85,6 +90,7 @@ impl Deliveries {
             to_repeat: progress.in_flight.clone(),
             progress,
             repeat_search: None,
+            vain_looks: 0,
             searches: BTreeMap::new(),
             retained: VecDeque::new(),
             held: Vec::new(),
@@ -129,6 +135,10 @@ impl Deliveries {
             let search = Search { filter: text.into(), from: String::new() };
             self.searches
                 .insert((text.into(), partition), RetainedSearch { search, qos, answer: None, page: None });
+            // Only the first searches hold a page.
+            if let Some(later) = self.searches.values_mut().nth(SEARCHES_MAX) {
+                (later.answer, later.page) = (None, None);
+            }
         }
         topics::insert(&mut self.filters, filter.clone());
         Ok(filter)
@@ -183,11 +193,7 @@ impl Deliveries {
         }
         let record = match self.subscription.next().await {
             Err(error) if error.kind() == ErrorKind::Truncated => {
-                // New messages take the offsets of the lost ones, also those from before a filter began.
-                let ends = self.subscription.ends();
-                for filter in &mut self.filters {
-                    filter.since.iter_mut().zip(&ends).for_each(|(since, end)| *since = (*since).min(*end));
-                }
+                self.on_truncated();
                 return Ok(());
             }
             record => record?,
@@ -202,6 +208,19 @@ impl Deliveries {
             self.deliver(message, qos, Source::Log { partition, offset });
         }
         Ok(())
+    }
+
+    /// New messages take the offsets of the lost ones, also those from before a filter began.
+    fn on_truncated(&mut self) {
+        let ends = self.subscription.ends();
+        for filter in &mut self.filters {
+            filter.since.iter_mut().zip(&ends).for_each(|(since, end)| *since = (*since).min(*end));
+        }
+        let positions = self.subscription.positions();
+        if positions.iter().zip(&ends).any(|(at, end)| at > end) {
+            self.subscription
+                .seek(&Vec::from_iter(positions.iter().zip(&ends).map(|(at, end)| *at.min(end))));
+        }
     }
 
     /// Gets a page for each of the first searches. A SUBACK waits for this, so that what is published after it does not
@@ -243,11 +262,20 @@ impl Deliveries {
             return pending().await;
         }
         let message = match &source {
-            Some(Source::Log { partition, offset }) => self
-                .subscription
-                .record_at(*partition, *offset)
-                .await?
-                .map(|record| record.derived(Outgoing::of_record)),
+            Some(Source::Log { partition, offset }) => {
+                match self.subscription.record_at(*partition, *offset).await {
+                    Err(error) if error.kind() == ErrorKind::Invalid => {
+                        if !self.session.is_standalone() && self.vain_looks < LOOKS_MAX {
+                            self.session.sleep(LOOK_EVERY).await;
+                            self.vain_looks += 1;
+                            return Ok(());
+                        }
+                        self.on_truncated();
+                        None
+                    }
+                    found => found?.map(|record| record.derived(Outgoing::of_record)),
+                }
+            }
             Some(Source::Retained { topic }) => {
                 let look_up = || {
                     self.stored.service.look_up(topic, &Search { filter: topic.clone(), from: String::new() })

@@ -14,8 +14,8 @@ use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::commands::{
-    Answer, ArchivedChange, ArchivedCommand, Author, Change, Command, Filter, Joined, Message, Origin, Post,
-    Progress, Resumed,
+    Answer, ArchivedChange, ArchivedCommand, Author, Change, Claim, Command, Filter, Joined, Message, Origin,
+    Post, Progress, Resumed,
 };
 use crate::retained::{ArchivedSearch, Page, RetainedMessages, Search};
 use crate::{MESSAGES, records, topics};
@@ -54,15 +54,17 @@ impl Sessions {
         step: &mut Step<'_, Self>,
         address: Address,
         client: String,
-        (is_clean, is_forced): (bool, bool),
+        (is_clean, claim): (bool, Claim),
         will: Option<Message>,
     ) -> Result<Joined, Answer> {
         if !step.is_open(address) {
             return Err(Answer::Fenced);
         }
         if let Some(&StoredSession { address: Some(earlier), published, .. }) = self.by_client.get(&client) {
-            step.push(earlier, &());
-            if !is_forced {
+            if claim != Claim::Yield {
+                step.push(earlier, &());
+            }
+            if claim != Claim::Force {
                 return Err(Answer::Busy(published as u32));
             }
             self.publish_will(step, earlier, false);
@@ -188,10 +190,10 @@ impl Service for Sessions {
     fn apply(&mut self, step: &mut Step<'_, Self>, command: &ArchivedCommand) -> Answer {
         match rkyv::deserialize::<Command, Panic>(command).always_ok() {
             Command::Connect { address, client, is_clean, will } => self
-                .connect(step, address, client, (is_clean, true), will)
+                .connect(step, address, client, (is_clean, Claim::Force), will)
                 .map_or_else(|refusal| refusal, |joined| Answer::Connected(Box::new(joined.resumed))),
-            Command::Join { address, client, is_clean, is_forced, will } => self
-                .connect(step, address, client, (is_clean, is_forced), will)
+            Command::Join { address, client, is_clean, claim, will } => self
+                .connect(step, address, client, (is_clean, claim), will)
                 .map_or_else(|refusal| refusal, |joined| Answer::Joined(Box::new(joined))),
             Command::Change(address, change) => self.change(step, address, change),
             Command::Retain(author, message) => {

@@ -188,7 +188,8 @@ ANY_BROKER = [*ACROSS_NODES, versions, forbidden, accepted, house.retained_after
 ANY_BROKER += [bridge, bridge_same_topics, paho_client, mqtt_js, house.backlog_restart, house.online_after_stop, house.online_after_kill]
 OURS = [house.hasty_return]
 ALONE = [tools, packets, stalled, rights, paho, *ANY_BROKER, *OURS]
-ALONE += [house.shared, house.clean_stop, house.will_after_return, house.retained_cost, house.flushes, house.refusals, upgrade]
+ALONE += [house.shared, house.clean_stop, house.will_after_return, house.retained_cost, house.flushes, house.refusals]
+ALONE += [house.twins, house.abandoned_attempt, house.many_searches, house.lost_in_flight, upgrade]
 TOGETHER = [crowd, *ACROSS_NODES, *OURS, house.online_after_kill, lost_node, faults]
 BY_NAME = {"faults", "paho", "upgrade"}
 

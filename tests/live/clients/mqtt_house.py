@@ -5,7 +5,10 @@ Where a message must not come, a later one on the same way shows that the wait i
 
 import concurrent.futures
 import contextlib
+import itertools
+import pathlib
 import re
+import socket
 import time
 
 import mqtt_wire as wire
@@ -341,3 +344,67 @@ def refusals(fleet, _):
     assert not any("hunter2" in line or line.startswith("forged") for line in logged), "a password or a forged line is in the log"
     assert ready - earlier <= 50 + 5 * seconds, f"{ready - earlier} lines in {seconds:.1f} s"
     return f"{ready - earlier} lines for 503 refusals"
+
+
+def abandoned_attempt(fleet, _):
+    """An attempt that its device has given up does not displace the connection that the device has."""
+    device = Wire(fleet.port(0), "impatient")
+    fleet.pause(1)
+    given_up = [Wire(fleet.port(0), "impatient", wait=False) for _ in range(5)]
+    for attempt in given_up:
+        attempt.socket.shutdown(socket.SHUT_WR)
+    fleet.resume(1)
+    for attempt in given_up:
+        list(iter(attempt.next, None))
+    device.publish("impatient", b"still here")
+
+
+def twins(fleet, _):
+    """The log names a client id that two devices use."""
+    first, second = Wire(fleet.port(0), "twin"), Wire(fleet.port(0), "twin")
+    assert first.next() is None
+    second.leave()
+    restart(fleet, fleet.stop)
+    assert "has taken its client id" in (fleet.home / "node-1.log").read_text(errors="replace")
+
+
+def many_searches(fleet, _):
+    """A client whose window is full holds no retained message for each of its filters."""
+
+    def mebibytes():
+        status = pathlib.Path(f"/proc/{fleet.nodes[1].process.pid}/status").read_text()
+        return int(re.search(r"RssAnon:\s*(\d+)", status)[1]) >> 10
+
+    publisher, client = Wire(fleet.port(0)), Wire(fleet.port(0))
+    publisher.publish("/".join("a" * 9), bytes(600_000), retain=True)
+    client.subscribe("window")
+    send_at_once(publisher, ["window"] * 256, b"")
+    for _ in range(256):
+        client.message(acknowledge=False)
+    before = mebibytes()
+    for levels in itertools.product("a+", repeat=9):
+        client.subscribe("/".join(levels))
+    assert mebibytes() - before < 150, f"from {before} to {mebibytes()} MiB"
+
+
+def lost_in_flight(fleet, _):
+    """A session goes on although the log has lost a message that it has in flight."""
+    device, publisher = Wire(fleet.port(0), "bereft", clean=False), Wire(fleet.port(0), "bereft-source")
+    device.subscribe("bereft")
+    for number in range(20):
+        publisher.publish("bereft", b"old")
+        device.message(acknowledge=number < 19)
+    device.leave()
+    fleet.topics["mqtt"] = 6
+    fleet.delete("mqtt")
+    restart(fleet, fleet.stop)
+    publisher = fleet.connect("bereft-source")
+    publisher.publish("probe", b"retained", retain=True)
+    device = fleet.connect("bereft", clean=False)
+    # A retained message comes after those in flight.
+    device.subscribe("probe")
+    same(device.message().payload, b"retained", "the first message")
+    publisher.publish("bereft", b"new")
+    while (payload := device.message().payload) == b"retained":
+        pass
+    same(payload, b"new", "the next message")

@@ -127,7 +127,8 @@ impl RunningSession {
             return Some(CloseReason::Superseded);
         }
         if is_due {
-            self.session.report("timed_out", "its next frame is overdue");
+            self.session
+                .report("timed_out", "its next frame is overdue, by its keep-alive or a limit of time");
             return Some(CloseReason::Idle);
         }
         let trial_ends = shared.outbound.borrow_mut().advance_trial(cx.now);

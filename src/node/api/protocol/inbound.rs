@@ -165,6 +165,10 @@ impl InboundBuffer {
         self.is_amid_large_frame() && !self.core.large_frames.borrow().waiting.is_empty()
     }
 
+    pub fn is_exhausted(&self) -> bool {
+        self.has_ended && self.next.is_none()
+    }
+
     fn release(&mut self) {
         if self.reserved > 0 {
             let mut large = self.core.large_frames.borrow_mut();

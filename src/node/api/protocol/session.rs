@@ -142,6 +142,11 @@ impl Session {
         frame
     }
 
+    /// Whether the client is known to have hung up, and all its frames are taken.
+    pub fn has_left(&self) -> bool {
+        self.shared.inbound.borrow().is_exhausted()
+    }
+
     /// Like [`Self::next_frame`], but after the last frame the task that waits here is dropped. The connection is closed
     /// when the session's other tasks have ended too.
     pub async fn frame(&self) -> Bytes {
