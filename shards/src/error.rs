@@ -112,4 +112,7 @@ pub enum PartitionError {
         "the batch repeats sequence numbers of an earlier transaction: abort this one, and go on with a new producer epoch"
     )]
     SequenceBeforeMarker,
+    /// The topic is a mirror's copy, and not promoted.
+    #[error("the topic is a mirror's copy, and takes no writes until `highwater mirror promote`")]
+    ReadOnly,
 }

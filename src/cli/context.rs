@@ -12,12 +12,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 
 use super::config_file::read_file;
-use highwater_node::config::yaml::{self, YamlNode, YamlValue};
-use highwater_node::config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
-
-/// The context file's keys that hold paths. A relative path is resolved against the file's folder, and `~/`
-/// is the home directory.
-const PATHS: [&str; 4] = ["tls_ca", "tls_cert", "tls_key", "password_file"];
+use highwater_node::config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, context, env_name};
 
 /// Looks up an environment variable.
 type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<OsString>;
@@ -73,33 +68,8 @@ fn locate(name: Option<OsString>, variable: EnvLookup<'_>) -> Option<PathBuf> {
 }
 
 fn read(path: &Path, variable: EnvLookup<'_>) -> Result<BTreeMap<String, OsString>, String> {
-    let (name, text) = read_file(path).map_err(|failure| failure.message)?;
-    let root = yaml::parse(&text).map_err(|error| format!("{name}, line {}: {error}", error.line))?;
-    let expected = |line| {
-        format!("{name}, line {line}: expected one of the keys {}, and a value", CONTEXT_KEYS.join(", "))
-    };
-    let YamlValue::Section(entries) = root.value else { return Err(expected(root.line)) };
-    let mut values = BTreeMap::new();
-    for entry in entries {
-        let value = text_of(&entry.value).filter(|_| CONTEXT_KEYS.contains(&&*entry.key));
-        let value = value.ok_or_else(|| expected(entry.line))?;
-        let value = match value.strip_prefix("~/").zip(variable("HOME")) {
-            _ if !PATHS.contains(&&*entry.key) => value.into(),
-            Some((rest, home)) => Path::new(&home).join(rest).into(),
-            None => path.with_file_name(value).into(),
-        };
-        values.insert(entry.key, value);
-    }
-    Ok(values)
-}
-
-/// Formats a YAML value as a flag argument. List items are joined with commas.
-fn text_of(node: &YamlNode) -> Option<String> {
-    match &node.value {
-        YamlValue::Text(text) => Some(text.clone()),
-        YamlValue::List(items) => Some(items.iter().map(text_of).collect::<Option<Vec<_>>>()?.join(",")),
-        YamlValue::Empty | YamlValue::Section(_) => None,
-    }
+    let (_, text) = read_file(path).map_err(|failure| failure.message)?;
+    context::parse(path, &text, variable("HOME"))
 }
 
 #[cfg(test)]

@@ -30,6 +30,8 @@ mod hedging;
 mod image;
 pub mod log_inspect;
 pub mod logging;
+#[cfg(feature = "mirror")]
+mod mirror;
 mod moves;
 mod output;
 mod partition;
@@ -141,6 +143,10 @@ pub enum Command {
     #[cfg(feature = "remote")]
     #[command(subcommand, after_help = bucket::HELP)]
     Bucket(bucket::BucketCommand),
+    /// Copy topics and the offsets of groups from a Kafka or another Highwater, and take over from it
+    #[cfg(feature = "mirror")]
+    #[command(subcommand, after_help = mirror::HELP)]
+    Mirror(mirror::MirrorCommand),
     /// Inspect the log's files on disk, have the running nodes check them, or export records that were set aside
     #[command(subcommand)]
     Log(LogCommand),

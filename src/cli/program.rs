@@ -47,6 +47,8 @@ pub fn run(extend: impl FnOnce(Serving) -> highwater_base::handle::Result<Servin
         Command::Restore(command) => command.run(&mut std::io::stdout().lock()),
         #[cfg(feature = "remote")]
         Command::Bucket(command) => command.run(&mut std::io::stdout().lock()),
+        #[cfg(feature = "mirror")]
+        Command::Mirror(command) => command.run(&mut std::io::stdout().lock()),
         Command::Completion(args) => args.run(&mut std::io::stdout().lock()),
         Command::Man(args) => args.run(&mut std::io::stdout().lock()),
         Command::Version(args) => args.run(&mut std::io::stdout().lock()),

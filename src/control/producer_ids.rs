@@ -25,7 +25,8 @@ pub struct ProducerIds {
 impl ProducerIds {
     /// Fills the bits above the reserved number from `entropy`, except for the sign.
     pub fn set_tag(&mut self, entropy: u32) {
-        self.tag = (u64::from(entropy) << RESERVED_ID_BITS) & (u64::MAX >> 1);
+        // Kafka's ids have no tag, and a mirror's copies keep them.
+        self.tag = ((u64::from(entropy) << RESERVED_ID_BITS) & (u64::MAX >> 1)).max(1 << RESERVED_ID_BITS);
     }
 
     /// Returns an unused id, or `None` when no reserved one is left.
@@ -75,6 +76,7 @@ mod tests {
             i64::try_from(ids.take().unwrap().0).unwrap()
         };
         assert_ne!(first(1), first(u32::MAX));
+        assert_ne!(first(0), 3000, "a Kafka may have given out this id");
     }
 
     #[test]

@@ -117,7 +117,8 @@ impl GroupEntry {
         };
         let all = self.offsets.topics().flat_map(|(topic, all)| all.iter().map(move |(p, k)| (topic, *p, k)));
         all.filter(|(topic, _, stored_offset)| {
-            is_old(topic, stored_offset) || !stored_offset.is_current(image, topic)
+            (is_old(topic, stored_offset) && !stored_offset.is_mirrored(image))
+                || !stored_offset.is_current(image, topic)
         })
         .map(|(topic, p, _)| (topic.clone(), p))
         .collect()

@@ -11,6 +11,7 @@ use bytes::{Buf, BufMut};
 use super::record::CoordinatorRecord;
 use highwater_metadata::groups::request::{Committed, FetchedOffsets};
 use highwater_metadata::image::Image;
+use highwater_metadata::mirrors::is_copied_offset;
 use highwater_shards::ids::TopicId;
 
 /// The key version of offset records. Kafka also writes records with key version 2, for group state. Highwater does
@@ -32,6 +33,15 @@ pub struct StoredOffset {
 }
 
 impl StoredOffset {
+    /// Whether the offset is that of a mirror that still exists. It does not expire then.
+    pub fn is_mirrored(&self, image: &Image) -> bool {
+        is_copied_offset(self.committed.leader_epoch)
+            && self
+                .topic_id
+                .and_then(|id| image.mirrors.topics.get(&id))
+                .is_some_and(|copy| copy.mirror.is_some())
+    }
+
     /// Whether this committed offset still applies, meaning that its topic has not been deleted or recreated. An offset
     /// that was stored without a topic id always applies.
     pub fn is_current(&self, image: &Image, topic: &str) -> bool {
@@ -87,7 +97,11 @@ impl OffsetTable {
         let committed = |topic: &str, partition| {
             let stored_offset =
                 self.get(topic, partition).filter(|stored_offset| stored_offset.is_current(image, topic))?;
-            Some(stored_offset.committed.clone())
+            let mut committed = stored_offset.committed.clone();
+            if is_copied_offset(committed.leader_epoch) {
+                committed.leader_epoch = -1;
+            }
+            Some(committed)
         };
         let Some(topics) = topics else {
             let of = |(topic, all): (&String, &OffsetsByPartition)| {

@@ -166,6 +166,7 @@ impl From<PartitionError> for ErrorCode {
             // After this code, clients retry in the same order. An
             // overloaded shard may be able to accept the records by then.
             PartitionError::TimedOut | PartitionError::Overloaded => Self::RequestTimedOut,
+            PartitionError::ReadOnly => Self::InvalidTopic,
             PartitionError::Denied => Self::TopicAuthorizationFailed,
             PartitionError::StorageFull | PartitionError::StorageFailed => Self::KafkaStorageError,
             // Consumers retry a storage error for ever, and report this one.

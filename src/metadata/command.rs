@@ -237,6 +237,9 @@ pub enum Command {
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
+    /// Changes a mirror or one of its copies. Needs feature level 14.
+    #[doc(hidden)]
+    Mirror(crate::mirrors::MirrorChange),
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -487,6 +490,7 @@ impl Command {
             Self::Store(op) => op.weight(),
             Self::Queue(change) => change.weight(),
             Self::Tier(change) => change.weight(),
+            Self::Mirror(change) => change.weight(),
             Self::HandOver(all) | Self::RaiseVeto(all) | Self::UpholdVeto(all) | Self::PassLead(all) => {
                 HANDOVER_WEIGHT * all.len()
             }

@@ -116,8 +116,11 @@ impl FeatureLevel {
     /// deleted topics of share groups.
     #[doc(hidden)]
     pub const QUEUE_TOPICS: Self = Self(13);
+    /// At this level and above, the metadata may hold mirrors and their copies.
+    #[doc(hidden)]
+    pub const MIRRORS: Self = Self(14);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(13);
+    pub const HIGHEST: Self = Self(14);
 }
 
 impl Default for FeatureLevel {
@@ -186,6 +189,9 @@ pub struct Image {
     /// What the nodes have declared, and the defaults on which they agree.
     #[doc(hidden)]
     pub declarations: crate::declarations::Declarations,
+    /// The mirrors, and the topics that they have copied.
+    #[doc(hidden)]
+    pub mirrors: crate::mirrors::Mirrors,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// An index that detects colliding topic names, such as `a.b` and `a_b`, which would get the same metric names. The

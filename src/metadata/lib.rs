@@ -33,6 +33,8 @@ mod inherited_acls;
 pub mod key_values;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod listeners;
+#[doc(hidden)]
+pub mod mirrors;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod node_config;
 #[cfg_attr(not(internals), doc(hidden))]

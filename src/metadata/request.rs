@@ -121,6 +121,20 @@ pub enum Request {
     /// Passes the lead of a service's partition to a replica that is in sync. The reply is [`Reply::Store`].
     #[doc(hidden)]
     HandOver(highwater_shards::repair::Handover),
+    /// Comes from a mirror. The reply is [`Reply::Store`].
+    #[doc(hidden)]
+    Mirror(Box<MirrorRequest>),
+}
+
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum MirrorRequest {
+    Change(crate::mirrors::MirrorChange),
+    /// Creates a topic as a copy, so that no local write comes first. It gets the source's replicas as far as there are
+    /// nodes, and at least the default.
+    Create(NewTopic, crate::mirrors::TopicCopy),
+    Grow(MorePartitions),
+    Configure(AlterConfig),
 }
 
 /// An action that an operator can take on a node.

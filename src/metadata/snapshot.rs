@@ -28,7 +28,7 @@ use super::queues::ShareGroup;
 use super::quotas::{Entity, Rates};
 use super::security::Security;
 
-const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 12 };
+const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 13 };
 /// The oldest schema. It has only a [`StoredImage`], and each later schema appends one section.
 const SCHEMA_MIN: u16 = 3;
 /// The feature level from which each of the later schemas is written.
@@ -42,6 +42,7 @@ const SECTION_LEVELS: [FeatureLevel; (SNAPSHOT.schema - SCHEMA_MIN) as usize] = 
     FeatureLevel::VETO,
     FeatureLevel::BALANCE,
     FeatureLevel::DECLARATIONS,
+    FeatureLevel::MIRRORS,
 ];
 
 #[derive(Serialize, Deserialize)]
@@ -197,6 +198,7 @@ pub fn encode(image: &Image) -> Vec<u8> {
         &|out| put(out, &image.vetoes),
         &|out| put(out, &image.balance),
         &|out| put(out, &(&image.declarations, &image.preferred_elections, &image.deleted_queue_topics)),
+        &|out| put(out, &image.mirrors),
     ];
     let (mut bytes, mut schema) = (envelope::begin(), SCHEMA_MIN);
     put(&mut bytes, &snapshot);
@@ -234,6 +236,7 @@ pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
         Vec<PartitionId>,
         ByGroup<Vec<Arc<str>>>,
     ) = sections.take()?;
+    image.mirrors = sections.take()?;
     envelope::check_end(what, sections.bytes)?;
 
     image.store = KeyValues::restore(store);

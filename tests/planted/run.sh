@@ -11,7 +11,7 @@
 #   survived: WORLD.           the world finds nothing, because another safeguard holds
 #   world with PATCH: WORLD.   the world finds it when the bug of the other patch is on too
 #
-# The log, the Raft group, `aimed` and `survivors` get 1,000 seeds, transactions, forgetting and handles get 500, balancing gets
+# The log, the Raft group, `aimed` and `survivors` get 1,000 seeds, transactions, forgetting, handles and mirror get 500, balancing gets
 # 200, and every other world gets 2,000. `survivors` is `aimed` with --allow-loss.
 #
 # The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
@@ -72,7 +72,7 @@ simulate() {
         log | raft) option=--node count=1000 ;;
         sim | kafka | control) option=--node ;;
         cluster) selected=plain ;;
-        transactions | forgetting | handles) count=500 ;;
+        transactions | forgetting | handles | mirror) count=500 ;;
         aimed) count=1000 ;;
         balancing) count=200 ;;
         survivors) selected=aimed count=1000 loss=--allow-loss ;;

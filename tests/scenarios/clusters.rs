@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use highwater_shards::mail::Durability;
 use highwater_sim::cluster::config::{
-    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, HANDLES_FROM, SWARM_FROM,
+    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, HANDLES_FROM, MIRROR_FROM, SWARM_FROM,
 };
 use highwater_sim::cluster::scenario::Scenario;
 use highwater_sim::cluster::users::USER_SEEDS;
@@ -18,8 +18,9 @@ use crate::{check_determinism, check_paths, share_of};
 
 #[test]
 fn a_seed_of_a_cluster_is_one_run() {
-    let seeds =
-        [0, SWARM_FROM, USER_SEEDS.start, HANDLES_FROM].into_iter().flat_map(|first| first..first + 3);
+    let seeds = [0, SWARM_FROM, USER_SEEDS.start, HANDLES_FROM, MIRROR_FROM]
+        .into_iter()
+        .flat_map(|first| first..first + 3);
     check_determinism(seeds, |seed| {
         let outcome = cluster::run(seed, false);
         (outcome.hash, outcome.counts)
@@ -183,6 +184,7 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
         ("balancing", 6),
         ("users", 60),
         ("handles", 30),
+        ("mirror", 15),
     ] {
         let first = Scenario::named(name).unwrap().first;
         for seed in first..first + share_of(seeds) {

@@ -3,26 +3,26 @@
 use crate::rng::Rng;
 
 macro_rules! features {
-    ($(#[$about:meta])* $set:ident: $($(#[$doc:meta])* $name:ident),* $(; $(#[$of:meta])* $chosen:ident)? $(,)?) => {
+    ($(#[$about:meta])* $set:ident: $($(#[$doc:meta])* $name:ident),* $(; $(#[$of:meta])* $chosen:ident)* $(,)?) => {
         $(#[$about])*
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
         pub struct $set {
             $($(#[$doc])* pub $name: bool,)*
-            $($(#[$of])* pub $chosen: bool,)?
+            $($(#[$of])* pub $chosen: bool,)*
         }
 
         impl $set {
-            pub const ALL: Self = Self { $($name: true,)* $($chosen: true)? };
+            pub const ALL: Self = Self { $($name: true,)* $($chosen: true,)* };
 
             /// Returns a random subset of the enabled features. Each stays enabled with probability 1/2.
             /// A feature behind a semicolon is not drawn: the seed's range switches it on.
             pub fn swarm(self, rng: &mut Rng) -> Self {
-                Self { $($name: rng.flip() && self.$name,)* $($chosen: false)? }
+                Self { $($name: rng.flip() && self.$name,)* $($chosen: false,)* }
             }
 
             /// Returns the names of the features that are on.
             pub fn names(&self) -> Vec<&'static str> {
-                let all = [$((stringify!($name), self.$name),)* $((stringify!($chosen), self.$chosen))?];
+                let all = [$((stringify!($name), self.$name),)* $((stringify!($chosen), self.$chosen),)*];
                 all.into_iter().filter(|f| f.1).map(|f| f.0).collect()
             }
         }
@@ -127,7 +127,9 @@ features! {
     /// A tiered topic has unclean elections.
     unclean;
     /// Programs use the public handles, and hosts reach other nodes over the real link.
-    handles,
+    handles;
+    /// A mirror copies topics from a model of another cluster, and an operator promotes them.
+    mirror,
 }
 
 impl Features {

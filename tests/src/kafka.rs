@@ -98,7 +98,9 @@ impl WireProtocol for KafkaWire {
             Request::Transaction(_) | Request::TxnOffsets(_) => {
                 unreachable!("these clients have no transactions")
             }
-            Request::Balance(_) | Request::HandOver(_) => unreachable!("no session asks for this"),
+            Request::Balance(_) | Request::HandOver(_) | Request::Mirror(_) => {
+                unreachable!("no session asks for this")
+            }
             Request::Store(_) | Request::Tier(_) => Reply::Store(Err(refusal())),
             Request::Queues(changes) => Reply::AlterConfigs(vec![Err(refusal()); changes.len()]),
             Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),

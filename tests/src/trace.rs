@@ -280,6 +280,7 @@ impl RunTrace {
             Op::Committed(op) | Op::InTransaction(_, op) => self.op(op),
             Op::WriteTransactional { writes, .. } => self.word("write transactional", &[writes.len() as u64]),
             Op::Call(_) | Op::Tier(_) => self.word("call", &[]),
+            Op::Copy(copy) => self.word("copy", &[copy.epoch.0.into()]),
             Op::DescribeProducers => self.word("describe producers", &[]),
             Op::DeleteRecords { before, .. } => {
                 self.word("delete", &[before.map_or(u64::MAX, |before| before.0)]);

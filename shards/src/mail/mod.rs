@@ -6,6 +6,8 @@
 //! message. Record bytes are passed as shared [`Bytes`].
 
 #[doc(hidden)]
+pub mod copy;
+#[doc(hidden)]
 pub mod tier;
 
 use std::sync::Arc;
@@ -140,6 +142,9 @@ pub enum Op {
     /// Concerns the records in a bucket.
     #[doc(hidden)]
     Tier(Box<tier::TierCommand>),
+    /// Comes from a mirror.
+    #[doc(hidden)]
+    Copy(Box<copy::CopyOp>),
 }
 
 /// What [`Op::Locate`] looks for in the log.
@@ -185,7 +190,8 @@ impl Answer {
     /// Wraps `error` in the answer variant that matches `op`.
     pub fn refusal(op: &Op, error: PartitionError) -> Self {
         match op {
-            Op::Append { .. } | Op::WriteTransactional { .. } => Self::Appended(Err(error)),
+            Op::Copy(op) if matches!(op.step, copy::CopyStep::Trim(_)) => Self::Deleted(Err(error)),
+            Op::Append { .. } | Op::WriteTransactional { .. } | Op::Copy(_) => Self::Appended(Err(error)),
             Op::Committed(op) | Op::InTransaction(_, op) => Self::refusal(op, error),
             Op::DescribeProducers => Self::Producers(Err(error)),
             Op::Call(_) => Self::Called(Err(error)),

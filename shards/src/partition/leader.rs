@@ -270,6 +270,15 @@ impl Partition {
         }
     }
 
+    /// Returns how far the followers have confirmed the log in this leader epoch, whatever the high watermark was before.
+    pub(super) fn replicated_end(&self) -> Option<Offset> {
+        let leader = self.leader().ok().filter(|leader| !matches!(leader.join, EpochJoin::Flushing(_)))?;
+        let (in_sync, durability) = (&leader.in_sync, self.config.durability);
+        self.quorum
+            .as_ref()
+            .map_or(in_sync.common_end(durability), |quorum| in_sync.quorum_end(quorum, durability))
+    }
+
     /// Whether this replica leads and its ISR meets `min.insync.replicas`. Replicas whose addition to the ISR is
     /// pending count too.
     ///

@@ -5,6 +5,7 @@
 //! follower role. The numbered rules that comments cite, such as R11, are in the crate's README.
 
 mod completeness;
+mod copy;
 pub(crate) mod election;
 mod epoch_repair;
 #[cfg_attr(not(internals), doc(hidden))]
@@ -29,6 +30,7 @@ use std::time::Duration;
 use crate::batch::{BatchHeader, Batches as ProducedBatches};
 use crate::ids::{ConnId, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId};
 use crate::log::checkpoint::LogState;
+use crate::mail::copy::{CopyPhase, CopyRole};
 use crate::mail::{Assignment, Durability, EpochEnd, PartitionConfig, PartitionError, ReadEnds};
 use crate::quorum::Quorum;
 use crate::repair::Veto;
@@ -96,6 +98,8 @@ pub struct Partition {
     pub(crate) removal: tombstone_removal::TombstoneRemoval,
     /// What is in the bucket, if the topic is tiered.
     pub(crate) tiered: Option<Box<TieredRange>>,
+    /// Set if the topic is or was a mirror's copy.
+    pub(crate) copy: Option<Box<CopyRole>>,
     log_start: Offset,
     ends: Ends,
     high_watermark: Offset,
@@ -198,6 +202,7 @@ impl Partition {
             derived_end: None,
             removal: tombstone_removal::TombstoneRemoval::default(),
             tiered: None,
+            copy: None,
             log_start: Offset::ZERO,
             ends: Ends::default(),
             high_watermark: Offset::ZERO,
@@ -281,8 +286,11 @@ impl Partition {
 
     /// Returns where the records in the bucket end, if this log does not continue them (rule R55).
     pub(crate) fn history_end_if_apart(&self) -> Option<Offset> {
-        let tiered = self.tiered.as_deref()?;
-        (!tiered.is_continued_by(self.log_start..self.ends.log, |at| self.epoch_of(at))).then_some(tiered.end)
+        let is_apart = |tiered: &&TieredRange| {
+            !tiered.is_continued_by(self.log_start..self.ends.log, |at| self.epoch_of(at))
+        };
+        let floor = self.copy.as_ref().map(|copy| copy.floor).filter(|floor| *floor > self.ends.log);
+        self.tiered.as_deref().filter(is_apart).map(|tiered| tiered.end).max(floor)
     }
 
     pub(crate) fn would_become_leader(&self, assignment: &Assignment) -> bool {
@@ -536,9 +544,9 @@ impl Partition {
             return Err(PartitionError::OffsetOutOfRange);
         }
         if from > self.ends.log {
-            // The leader may have records that a follower does not have yet.
-            let is_follower = self.follower().is_some();
-            return Err(match is_follower {
+            // The leader may have records that a follower does not have yet, and so may the source of a copy.
+            let is_behind = self.follower().is_some() || self.copy_phase() == Some(CopyPhase::Copying);
+            return Err(match is_behind {
                 true => PartitionError::OffsetNotAvailable,
                 false => PartitionError::OffsetOutOfRange,
             });
@@ -583,7 +591,7 @@ impl Partition {
     /// - An epoch newer than all known epochs yields `None`.
     /// - An epoch older than all known epochs ends where the oldest known epoch begins.
     pub fn end_of_epoch_for_client(&self, asked: LeaderEpoch) -> Option<EpochEnd> {
-        self.epochs.end_for_client(asked, self.ends.log)
+        self.end_of_source_epoch(asked).or_else(|| self.epochs.end_for_client(asked, self.ends.log))
     }
 }
 

@@ -41,6 +41,7 @@ use crate::log::Note;
 use crate::log::journal::{JournalTruncation, OnDamage, RecoveryReport};
 use crate::log::storage::budgets::Budgets;
 use crate::log::storage::{RecoverySource, StorageConfig, StorageEvent, StorageReport};
+use crate::mail::copy::CopyRole;
 use crate::mail::tier::TierCommand;
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
 use crate::observation::Observation;
@@ -227,6 +228,7 @@ pub struct Shard<F: Front> {
     handoffs: ShardHandoffs,
     hosting: HostRunner<F>,
     histories: Histories<F::View>,
+    copies: Lookup<F::View, CopyRole>,
     agreed_producer_expiry: fn(&F::View) -> Option<Duration>,
     timers: TimerTable<ShardTimer>,
     /// The number of operations in flight to other shards.
@@ -247,7 +249,9 @@ enum ShardStopStage {
 
 /// Wraps a cluster metadata snapshot to implement the `TopicLookup` lookups, so that callers need not know the snapshot's
 /// type.
-struct ViewTopics<F: Front>(F::View, fn(&F::View, PartitionId) -> Option<TieredRange>);
+struct ViewTopics<F: Front>(F::View, Lookup<F::View, TieredRange>, Lookup<F::View, CopyRole>);
+
+type Lookup<V, T> = fn(&V, PartitionId) -> Option<T>;
 
 impl<F: Front> TopicLookup for ViewTopics<F> {
     fn name(&self, topic: TopicId) -> Option<&str> {
@@ -260,6 +264,10 @@ impl<F: Front> TopicLookup for ViewTopics<F> {
 
     fn tiered(&self, partition: PartitionId) -> Option<TieredRange> {
         self.1(&self.0, partition)
+    }
+
+    fn copy(&self, partition: PartitionId) -> Option<CopyRole> {
+        self.2(&self.0, partition)
     }
 }
 
@@ -276,6 +284,7 @@ impl<F: Front> Shard<F> {
             handoffs: ShardHandoffs::default(),
             hosting: HostRunner::new(None),
             histories: Histories { of: |_, _| None, changed: |_, _| Vec::new() },
+            copies: |_, _| None,
             agreed_producer_expiry: |_| None,
             timers: TimerTable::default(),
             remote_ops: 0,
@@ -374,6 +383,13 @@ impl<F: Front> Shard<F> {
         Self { histories, ..self }
     }
 
+    /// Tells the shard which partitions are copies of a mirror.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_copies(self, copies: Lookup<F::View, CopyRole>) -> Self {
+        Self { copies, ..self }
+    }
+
     fn set_now(&mut self, now: Instant) {
         self.replicas.now = now;
         self.replication.set_now(now);
@@ -385,7 +401,7 @@ impl<F: Front> Shard<F> {
         if let Some(idle) = (self.agreed_producer_expiry)(&view) {
             self.replicas.partitions.set_producer_expiry(idle);
         }
-        self.replicas.topics = Some(Box::new(ViewTopics::<F>(view.clone(), self.histories.of)));
+        self.replicas.topics = Some(Box::new(ViewTopics::<F>(view.clone(), self.histories.of, self.copies)));
         for partition in self.view.iter().flat_map(|old| (self.histories.changed)(old, &view)) {
             self.replicas.slot(partition).into_iter().for_each(|slot| self.replicas.learn_history(slot));
         }

@@ -99,8 +99,8 @@ impl DraftEntry {
         self.bytes += step.encoded_bytes;
         self.partitions += step.partitions;
         let at = self.push(step.command, outcome);
-        if let Some(pin) = step.pin {
-            self.add(pin);
+        if let Some(attached) = step.attached {
+            self.add(attached);
         }
         (at, step.slots)
     }

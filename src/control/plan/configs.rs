@@ -37,6 +37,7 @@ pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], context: 
                         &changes,
                     )?;
                     if let Some(topic) = context.image.topic(name) {
+                        super::mirrors::check_settings(plan, topic, &changes, context.image)?;
                         super::tiers::check_changes(&topic.config, &changes, context)?;
                         super::needs::check_changes(topic, &changes, context)?;
                     }

@@ -273,7 +273,7 @@ pub(super) fn partitions(plan: &mut RequestPlan, topics: &[MorePartitions], cont
     for (slot, more) in topics.iter().enumerate() {
         let checked = once
             .check(&more.topic, "a topic")
-            .and_then(|()| more_partitions(more, room, context, &placement_input));
+            .and_then(|()| more_partitions(plan, more, room, context, &placement_input));
         let is_placed = !more.assignment.is_empty();
         let more = match checked {
             Ok(more) => more,
@@ -304,6 +304,7 @@ pub(super) fn partitions(plan: &mut RequestPlan, topics: &[MorePartitions], cont
 }
 
 fn more_partitions(
+    plan: &RequestPlan,
     more: &MorePartitions,
     room: usize,
     context: &PlanContext<'_>,
@@ -313,6 +314,7 @@ fn more_partitions(
     check_internal(id, context.image)?;
     let topic = context.image.topic_by_id(id).expect("it was found by its name").clone();
     super::services::check_growth(&topic)?;
+    super::mirrors::check_change(plan, &topic, "its number of partitions", context.image)?;
     let had = topic.partitions.len();
     let total = usize::try_from(more.total).unwrap_or(usize::MAX);
     let Some(count) = total.checked_sub(had).filter(|&count| count > 0) else {

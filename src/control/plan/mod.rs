@@ -8,6 +8,7 @@
 mod configs;
 mod create;
 mod memory;
+mod mirrors;
 mod needs;
 mod partitions;
 mod queues;
@@ -127,7 +128,7 @@ impl RequestParams {
             Request::Login(_) => (REQUEST_TIMEOUT, false, 0, |_| {
                 Reply::Login(Verdict::Unavailable("only a client's session can log in".to_owned()))
             }),
-            Request::Store(_) | Request::Tier(_) | Request::HandOver(_) => {
+            Request::Store(_) | Request::Tier(_) | Request::HandOver(_) | Request::Mirror(_) => {
                 (REQUEST_TIMEOUT, false, 1, |results| Reply::Store(results.only()))
             }
             Request::Operation(_) => {
@@ -171,6 +172,8 @@ pub struct RequestPlan {
     /// Whether the request explicitly asks to set the cluster's feature level. This is false if the plan raises the
     /// level only because another change needs it.
     sets_level: bool,
+    /// Whether a mirror asks, which alone may change its copies.
+    is_of_mirror: bool,
     /// The result of each item of the request; `None` until it is known.
     slots: Vec<Option<Result<ItemOutcome, Refusal>>>,
     /// Indexes into `slots` of the results that depend on an uncommitted metadata log entry.
@@ -196,8 +199,15 @@ pub struct PlannedCommand {
     pub encoded_bytes: usize,
     /// Number of partitions that the command creates, changes or deletes.
     pub partitions: usize,
-    /// Pins the partitions that the command creates, in the same entry.
-    pub pin: Option<Command>,
+    /// A command that follows in the same entry, and whose outcome does not count.
+    pub attached: Option<Command>,
+}
+
+impl PlannedCommand {
+    fn attach(&mut self, command: Command) {
+        self.encoded_bytes += command.weight();
+        assert!(self.attached.replace(command).is_none(), "a step has room for one more command");
+    }
 }
 
 #[derive(Debug)]
@@ -241,6 +251,7 @@ impl RequestPlan {
             Request::Security(changes) => security::changes(&mut plan, changes, context.image),
             Request::Queues(changes) => queues::changes(&mut plan, changes, context.image),
             Request::Tier(change) => tiers::change(&mut plan, change, context.image),
+            Request::Mirror(request) => mirrors::request(&mut plan, request, context),
             Request::Balance(changes) => partitions::balance(&mut plan, changes, context.image),
             Request::HandOver(handover) => plan.push(Command::HandOver(vec![*handover]), vec![0], 1),
             Request::Login(_) => {}
@@ -275,7 +286,15 @@ impl RequestPlan {
             _ => None,
         };
         let slots = (0..params.items).map(|_| None).collect();
-        Self { params, sets_level: false, slots, tentative: Vec::new(), partitions, steps: VecDeque::new() }
+        Self {
+            params,
+            sets_level: false,
+            is_of_mirror: false,
+            slots,
+            tentative: Vec::new(),
+            partitions,
+            steps: VecDeque::new(),
+        }
     }
 
     /// Returns the reply that refuses the whole request.
@@ -287,7 +306,7 @@ impl RequestPlan {
 
     fn push(&mut self, command: Command, slots: Vec<usize>, partitions: usize) {
         let encoded_bytes = command.weight();
-        self.steps.push_back(PlannedCommand { command, slots, encoded_bytes, partitions, pin: None });
+        self.steps.push_back(PlannedCommand { command, slots, encoded_bytes, partitions, attached: None });
     }
 
     /// Pins the partitions of `topic` from `first` on, which the last step creates.
@@ -295,9 +314,7 @@ impl RequestPlan {
         if image.feature_level >= FeatureLevel::BALANCE {
             let pin =
                 Command::Balance(BalanceChange::Pin { topic, indexes: first.0..u32::MAX, is_pinned: true });
-            let step = self.steps.back_mut().expect("a step creates the partitions");
-            step.encoded_bytes += pin.weight();
-            step.pin = Some(pin);
+            self.steps.back_mut().expect("a step creates the partitions").attach(pin);
         }
     }
 
@@ -314,7 +331,7 @@ impl RequestPlan {
                 slots: vec![slot],
                 encoded_bytes,
                 partitions: 0,
-                pin: None,
+                attached: None,
             });
         }
     }

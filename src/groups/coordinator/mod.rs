@@ -7,6 +7,7 @@
 //! A group is created by its first member or first committed offset. Each group maps to a *slot*, which is a partition
 //! of the offsets topic. When another node becomes the leader of a slot, this node unloads the slot's groups.
 
+mod copied;
 mod memory;
 mod removal;
 mod sessions;
@@ -457,6 +458,12 @@ impl Coordinator {
                 let unknown = || members.iter().map(|_| Err(GroupError::UnknownMember)).collect();
                 self.with_group(draw, &group, leave).unwrap_or_else(unknown)
             })),
+            GroupRequest::CommitOffsets(mut commit) if copied::is_copied(&commit) => {
+                match check(self, &commit.caller.group).and_then(|()| self.sift_copied(&mut commit)) {
+                    Ok(()) if !commit.topics.is_empty() => return self.commit_offsets(ask, commit, None),
+                    outcome => GroupReply::CommitOffsets(outcome),
+                }
+            }
             GroupRequest::CommitOffsets(commit) => {
                 let checked = check(self, &commit.caller.group).and_then(|()| self.may_commit(&commit));
                 match checked {

@@ -38,7 +38,7 @@ impl Coordinator {
             .collect()
     }
 
-    fn pending(&self, group: &str) -> impl Iterator<Item = &OffsetChange> {
+    pub(super) fn pending(&self, group: &str) -> impl Iterator<Item = &OffsetChange> {
         self.slots.get(&slot_of(group, self.slot_count)).into_iter().flat_map(move |slot| slot.pending(group))
     }
 

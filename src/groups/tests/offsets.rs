@@ -236,3 +236,35 @@ fn g28_a_deleted_group_does_not_come_back_with_a_takeover() {
     world.work();
     assert_eq!(world.state(), "Dead");
 }
+
+#[test]
+fn a_mirrors_offset_is_taken_unless_members_consume_its_topic() {
+    use highwater_metadata::mirrors::{CopyState, TopicCopy};
+
+    for (topic, wanted) in [("orders", None), ("others", Some(5))] {
+        let mut world = World::new();
+        let copy = TopicCopy {
+            mirror: None,
+            source_id: ORDERS,
+            first_epoch: LeaderEpoch(0),
+            state: CopyState::Copying,
+        };
+        world.image.mirrors.topics.insert(ORDERS, copy);
+        world.look();
+        let subscription = [b"\0\x01\0\0\0\x01\0\x06", topic.as_bytes(), &[0xff; 4]].concat();
+        let join = world.join(Join { protocols: vec![("range".into(), subscription.into())], ..member("") });
+        world.pass(3);
+        let one = world.joined(join).unwrap().unwrap();
+        world.sync(&one, &[]);
+        let copied =
+            Committed { offset: 5, leader_epoch: world.image.mirrors.offsets_epoch(), metadata: "m".into() };
+        let topics = vec![("orders".to_owned(), vec![(0, copied)])];
+        let ask = world.ask(GroupRequest::CommitOffsets(CommitOffsets {
+            caller: caller(-1, ""),
+            topics,
+            ..Default::default()
+        }));
+        assert_eq!(world.reply(ask), Some(GroupReply::CommitOffsets(Ok(()))));
+        assert_eq!(world.committed(), Ok(wanted));
+    }
+}

@@ -90,6 +90,9 @@ impl TxnRules<'_> {
                     return Err(TxnError::Fenced);
                 }
                 let is_restored = txn.producer.id.0 % (1 << RESERVED_ID_BITS) < self.restored_at.0;
+                // An id from before there were tags may be that of a producer in a mirror's copy.
+                let may_collide =
+                    current(txn).id.0 >> RESERVED_ID_BITS == 0 && !self.image.mirrors.topics.is_empty();
                 match txn.state {
                     TxnState::Ongoing => {
                         self.bump_epoch(txn, running)?;
@@ -98,7 +101,7 @@ impl TxnRules<'_> {
                     }
                     TxnState::Prepare(_) => return Err(TxnError::Concurrent),
                     // The next epochs of this id may belong to producers that got them after the backup was taken.
-                    TxnState::Empty | TxnState::Complete(_) if is_restored => {
+                    TxnState::Empty | TxnState::Complete(_) if is_restored || may_collide => {
                         txn.next_id = Some(self.new_id()?)
                     }
                     // No transaction has used the current epoch yet.

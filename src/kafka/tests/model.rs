@@ -136,6 +136,7 @@ impl Model {
             | Op::WriteTransactional { .. }
             | Op::Call(_)
             | Op::Tier(_)
+            | Op::Copy(_)
             | Op::DescribeProducers => {
                 Answer::refusal(&op, highwater_shards::mail::PartitionError::NotLeader)
             }
@@ -216,6 +217,7 @@ fn reply(request: Request) -> Reply {
         | Request::SetFeatureLevel { .. }
         | Request::Store(_)
         | Request::Balance(_)
+        | Request::Mirror(_)
         | Request::HandOver(_)
         | Request::Tier(_) => {
             panic!("Kafka's protocol has nothing that asks for this")

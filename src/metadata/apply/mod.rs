@@ -9,6 +9,7 @@ mod declarations;
 mod handover;
 mod isr;
 mod ledger_leaders;
+mod mirrors;
 mod nodes;
 mod partitions;
 mod queues;
@@ -26,6 +27,7 @@ use std::sync::Arc;
 use highwater_shards::ids::{
     LeaderEpoch, NodeId, PartitionEpoch, PartitionId, PartitionIndex, ProducerId, Revision, TopicId,
 };
+use highwater_shards::mail::copy::CopyPhase;
 
 use self::partitions::rules;
 use super::command::{
@@ -210,6 +212,7 @@ impl Image {
             Command::Security(change) => Outcome::Secured(self.change_security(change, delta)),
             Command::Queue(change) => Outcome::Stored(self.alter_group(change, delta)),
             Command::Tier(change) => Outcome::Stored(self.change_tiers(change, delta)),
+            Command::Mirror(change) => Outcome::Stored(self.change_mirrors(change, delta)),
             Command::Balance(change) => Outcome::Stored(self.change_balance(change, delta)),
             Command::Store(op) => Outcome::Stored(self.use_store(op, delta)),
             Command::ReserveProducerIds { node, count } => {
@@ -365,7 +368,9 @@ impl Image {
             self.assured.remove(&id);
             self.vetoes.remove(&id);
             self.balance.pinned.remove(&id);
+            self.mirrors.partitions.remove(&id);
         }
+        self.forget_copy(&topic);
         self.delete_queues(&topic, delta);
         self.align_tiered_topic(id);
         Ok(DeletedTopic { id, name: topic.name.to_string() })
@@ -383,6 +388,9 @@ impl Image {
             let words =
                 format!("topic '{}' has {had} partitions: more can be added, but none removed", topic.name);
             return Err(Refusal::new(Why::InvalidPartitions, words));
+        }
+        if self.mirrors.phase(topic.id) == Some(CopyPhase::Promoting) {
+            return Err(Refusal::new(Why::Conflict, format!("topic '{}' is being promoted", topic.name)));
         }
         self.check_growth(had, replicas)?;
         let mut topic = Topic::clone(&topic);

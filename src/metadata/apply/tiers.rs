@@ -145,6 +145,7 @@ impl Image {
             .get(&id)
             .or(self.tiers.awaited.get(name))
             .map_or(LeaderEpoch(0), |tiered_topic| tiered_topic.epoch)
+            .max(self.mirrors.topics.get(&id).map_or(LeaderEpoch(0), |copy| copy.first_epoch))
     }
 
     /// Adds or removes a topic's [`TieredTopic`] after the topic was created, configured or deleted.

@@ -501,6 +501,10 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
     if is_tiered(&topic.config) {
         log = tiering::local_log(topic, log, value);
     }
+    // A copy starts where its source does.
+    if image.mirrors.is_read_only(topic.id) {
+        (log.retention_ms, log.retention_bytes) = (None, None);
+    }
     // A service trims its topics itself, behind its snapshots, and so does a queue with its ledger.
     let is_service = topic.config.get(SERVICE).is_some_and(|word| word != "none") || is_ledger(&topic.name);
     if is_service {

@@ -174,8 +174,8 @@ impl<S: Read + Write> BlockingClient<S> {
             .ok()
             .filter(|len| *len <= ANSWER_BYTES_MAX)
             .ok_or_else(|| self.not_kafka(&format!("an answer of {announced} bytes was announced")))?;
-        // The buffer grows with the bytes that arrive, not with the announced length.
-        let mut frame = Vec::new();
+        // Beyond the size of a fetch, the buffer grows with the bytes that arrive, not with the announced length.
+        let mut frame = Vec::with_capacity(len.min(ANSWER_BYTES_MAX / 8));
         (&mut self.stream).take(len as u64).read_to_end(&mut frame).map_err(unreachable)?;
         if frame.len() < len {
             return Err(unreachable(ErrorKind::UnexpectedEof.into()));

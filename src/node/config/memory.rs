@@ -67,6 +67,8 @@ pub struct Memory {
     request: u64,
     /// The bytes for uploads to the bucket and reads from it.
     pub(crate) bucket: u64,
+    /// The bytes for records on their way from the sources of mirrors.
+    pub(crate) mirror: u64,
 }
 
 fn size(bytes: u64) -> usize {
@@ -86,14 +88,27 @@ impl Memory {
         let least = fixed + BUFFER_BYTES_MIN * shards;
         let remote = &config.storage.remote;
         let bucket = remote.url.as_ref().map_or(0, |_| remote.memory_bytes.min(allowed / 8));
-        let part = usable.saturating_sub(least + bucket) / parts::ALL;
+        let mirror =
+            config.mirror.sources_dir.as_ref().map_or(0, |_| config.mirror.memory_bytes.min(allowed / 8));
+        let part = usable.saturating_sub(least + bucket + mirror) / parts::ALL;
         let load = BUFFER_BYTES_MIN + part * parts::BUFFERS / shards;
         let records = (load / 8 * 3).min(config.storage.tail_bytes / shards);
         let burst = (load / 32 * 9).min(config.storage.burst_bytes.unwrap_or(0) / shards);
         // A request is held whole, and every shard may hold one of the largest size.
         let one_batch = config.cluster.topic_defaults.batch_bytes_max + REQUEST_OVERHEAD_BYTES;
         let request = (load / 4).max(one_batch).min(config.kafka.request_bytes_max);
-        Self { allowed, needed: least.div_ceil(3) * 4, shards, load, records, burst, part, request, bucket }
+        Self {
+            allowed,
+            needed: least.div_ceil(3) * 4,
+            shards,
+            load,
+            records,
+            burst,
+            part,
+            request,
+            bucket,
+            mirror,
+        }
     }
 
     /// Returns an error message if there is too little memory for this number of shards.

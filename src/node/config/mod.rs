@@ -18,6 +18,8 @@ mod broker;
 mod clients;
 mod compat;
 mod components;
+#[doc(hidden)]
+pub mod context;
 mod cores;
 #[cfg(feature = "node")]
 #[doc(hidden)]
@@ -31,6 +33,7 @@ mod keys;
 mod layers;
 mod listeners;
 mod memory;
+mod mirror;
 mod peers;
 mod redaction;
 #[cfg(all(test, feature = "metrics"))]
@@ -84,12 +87,13 @@ pub use layers::{Origin, Problem, Problems};
 pub use listeners::{ClientAuth, Listener, Tls, TlsFiles};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use memory::Memory;
+pub use mirror::Mirror;
 pub use peers::{Congestion, Encryption, PeerSecurity, Quic, Tcp, Transport};
 pub use remote::Remote;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use render::{render_effective, render_reference};
 pub use secret::Secret;
-#[cfg(feature = "remote")]
+#[cfg(any(feature = "mirror", feature = "remote"))]
 pub(crate) use secret::read_text;
 #[cfg(feature = "node")]
 #[doc(hidden)]
@@ -97,6 +101,8 @@ pub use secret::stray_characters;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use secret::{SECRET_BYTES_MAX, SECRET_BYTES_MIN, read_password};
 pub use shape::HostPort;
+#[doc(hidden)]
+pub use shape::parse_size;
 use shape::show_size;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use text::decode;
@@ -160,6 +166,8 @@ pub struct Config {
     pub kafka: Kafka,
     /// The HTTP endpoint for metrics, health checks and administration.
     pub admin: Admin,
+    /// Where the sources of mirrors are described.
+    pub mirror: Mirror,
     /// The format and level of diagnostic logging.
     pub log: Log,
 }
@@ -679,6 +687,7 @@ impl Default for Config {
                 hosts: Vec::new(),
                 messages: AdminMessages::Loopback,
             },
+            mirror: Mirror::default(),
             log: Log { format: LogFormat::Human, level: "info".into() },
         }
     }

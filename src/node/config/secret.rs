@@ -65,7 +65,7 @@ pub fn read_password(path: &Path) -> Result<Zeroizing<String>, String> {
 }
 
 /// Reads a text file of at most `limit` bytes that holds secrets.
-#[cfg(feature = "remote")]
+#[cfg(any(feature = "mirror", feature = "remote"))]
 pub(crate) fn read_text(path: &Path, limit: usize) -> Result<Zeroizing<String>, String> {
     let bytes = read_start(path, limit + 1)?;
     let text = decode(&bytes).map(Zeroizing::new).ok().filter(|_| bytes.len() <= limit);

@@ -213,6 +213,11 @@ impl ValueShape for SizeShape {
     }
 }
 
+/// Reads a size in a command's flag as one in the configuration.
+pub fn parse_size(text: &str) -> Result<u64, &'static str> {
+    read_scaled(text, &SIZE_UNITS, 1).ok_or("expected a size such as 64MiB")
+}
+
 /// Formats a size in the largest binary unit that gives a whole number. If no unit does, the result is the bare
 /// number of bytes.
 pub fn show_size(bytes: u64) -> String {

@@ -173,6 +173,10 @@ pub(crate) fn boot_extended(
         let why = "`storage.remote.url` is set, but this program was built without the feature `remote`";
         return Err(NodeError::Bucket(why.into()));
     }
+    if cfg!(not(feature = "mirror")) && config.mirror.sources_dir.is_some() {
+        let why = "`mirror.sources_dir` is set, but this program was built without the feature `mirror`";
+        return Err(NodeError::Resources(why.into()));
+    }
     let memory = Memory::plan(config, memory_limit(), plan.shards.len());
     if let Some(why) = memory.too_little() {
         return Err(NodeError::Memory(why));
@@ -327,6 +331,11 @@ pub(crate) fn boot_extended(
             bucket.map(start).transpose().map_err(|error| NodeError::Resources(error.to_string()))?,
         )
     };
+    #[cfg(feature = "mirror")]
+    let local = local.with_mirrors(
+        super::mirror::MirrorHandle::start((config, plan, memory.mirror), &gates, &commands, images.clone())
+            .map_err(|error| NodeError::Resources(error.to_string()))?,
+    );
     #[cfg(feature = "metrics")]
     let start_admin =
         super::admin::prepare(config, admin, local, commands.clone(), images.clone(), &core.certificates);

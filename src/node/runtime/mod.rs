@@ -25,6 +25,8 @@ mod listeners;
 mod logins;
 mod loop_stats;
 mod metadata_files;
+#[cfg(feature = "mirror")]
+mod mirror;
 #[doc(hidden)]
 pub mod mismatches;
 mod node;
@@ -37,6 +39,8 @@ mod reshard;
 pub mod restore;
 mod shard_count;
 mod shards;
+#[cfg(any(feature = "mirror", feature = "remote"))]
+mod side_thread;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod signals;
 pub mod swim;

@@ -147,6 +147,12 @@ fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<Re
     }
     // A service makes its own topics, and what it skipped in an old log means nothing in a new one.
     for topic in backup.topics().filter(|topic| !is_internal(&topic.name) && Purpose::of(topic).is_none()) {
+        // An empty topic of this name would make a new mirror skip it.
+        if backup.mirrors.is_read_only(topic.id)
+            || now.topic(&topic.name).is_some_and(|it| now.mirrors.is_read_only(it.id))
+        {
+            continue;
+        }
         differences.extend(now.topic(&topic.name).into_iter().flat_map(|found| compare(topic, found)));
         let has = now.topic(&topic.name).map_or(0, |topic| topic.partitions.len());
         if has < topic.partitions.len() {
@@ -154,6 +160,10 @@ fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<Re
             add("topic", &topic.name, steps.map(|has| grow(topic, has)).collect());
         }
     }
+    let mirrors = backup.mirrors.specs.iter().filter(|spec| now.mirrors.spec(&spec.name).is_none());
+    differences.extend(mirrors.map(|spec| {
+        format!("mirror {} and its copies are not restored: see `highwater mirror create`", spec.name)
+    }));
     for (key, value) in backup.store.list(&[]).into_iter().filter(|(key, _)| now.store.get(key).is_none()) {
         let write = StoreOp::Write { key: key.clone(), value: Some(value), expected: Some(None) };
         add("stored key", &String::from_utf8_lossy(&key), vec![Request::Store(write)]);

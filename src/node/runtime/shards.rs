@@ -143,6 +143,7 @@ pub(super) fn shard_setups(
                 if count > 1 { shard.with_budgets(&budgets) } else { shard }
                     .with_homes(homes)
                     .with_moves(moves_partitions, moves_clients)
+                    .with_copies(|view, partition| view.mirrors.role(partition))
                     .with_producer_expiry(producer_expiry)
                     .with_agreed_producer_expiry(|view| {
                         view.agreed_as(PRODUCER_ID_EXPIRY_MS).map(Duration::from_millis)

@@ -32,6 +32,8 @@ pub const AIMED_FROM: u64 = 1 << 38;
 pub const SWARM_FROM: u64 = 1 << 39;
 /// Seeds from this value up draw the same, and have programs that use the public handles.
 pub const HANDLES_FROM: u64 = 1 << 46;
+/// The seeds from this one on have a mirror, and some of them the other applications.
+pub const MIRROR_FROM: u64 = 1 << 47;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -199,7 +201,8 @@ fn with_apps(mut config: Config, r: &mut Rng) -> Config {
         apps = AppFeatures::ALL.swarm(r);
     }
     if config.seed >= HANDLES_FROM {
-        apps.handles = true;
+        apps.mirror = config.seed >= MIRROR_FROM;
+        apps.handles = !apps.mirror || r.chance(50);
         if r.chance(650) {
             (apps.services, apps.queues, apps.bucket) = (false, false, false);
         }

@@ -65,6 +65,7 @@ impl SimNodeBuilder for ClusterBuilder {
             let budgets = plan.budgets.get_or_insert_with(|| Budgets::new(shards, config.storage.clone()));
             Shard::new(config, SimFront { kafka })
                 .with_host(plan.host)
+                .with_copies(|view, partition| view.image.mirrors.role(partition))
                 .with_histories(Histories {
                     of: |view, partition| view.image.tiered(partition),
                     changed: |old, new| new.image.histories_changed_since(&old.image),

@@ -373,6 +373,10 @@ impl InSync {
         self.replicas.iter().all(|r| r.node == self.this || !r.counts() || r.log_start >= start)
     }
 
+    pub(super) fn have_all_subscribed(&self) -> bool {
+        self.replicas.iter().all(|r| r.node == self.this || !r.counts() || r.registration.is_some())
+    }
+
     /// If the ISR should change, returns the new ISR and records it as the pending proposal.
     /// - An eligible follower is added once it reaches the high watermark and the start of the leader epoch (rule R7 in
     ///   `shards/README.md`). The parameter `threshold` supplies both offsets.

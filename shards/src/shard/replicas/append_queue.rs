@@ -14,6 +14,7 @@ use super::fairness::WriterFlow;
 use super::{Replicas, ReplicasTimer};
 use crate::ids::{LeaderEpoch, PartitionId};
 use crate::log::Slot;
+use crate::mail::copy::{CopyOp, CopyStep};
 use crate::mail::{Acks, Answer, Durability, Op, PartitionError, ReplyTo};
 use crate::time::Instant;
 
@@ -43,6 +44,7 @@ struct QueuedAppend {
     records: Bytes,
     arrived: Instant,
     is_modest: bool,
+    is_copy: bool,
 }
 
 impl QueuedAppend {
@@ -93,10 +95,18 @@ impl Replicas {
     /// Returns `op` if it can run now. If an append must wait, this method queues it and returns `None`. If the queue
     /// is full, it refuses the append and also returns `None`.
     pub fn admit(&mut self, to: ReplyTo, id: PartitionId, op: Op) -> Option<Op> {
-        let Op::Append { acks, deadline, records } = &op else { return Some(op) };
+        let (flow, acks, deadline, records, copy_epoch) = match &op {
+            Op::Append { acks, deadline, records } => (WriterFlow::of(to, id), acks, deadline, records, None),
+            Op::Copy(copy) => {
+                let CopyStep::Append(records) = &copy.step else { return Some(op) };
+                // No producer waits for these, so they never make the shard urgent.
+                (WriterFlow::of_mirror(to), &Acks::None, &copy.deadline, records, Some(copy.epoch))
+            }
+            _ => return Some(op),
+        };
         let Some(slot) = self.slot(id) else { return Some(op) };
         let Some(epoch) = self.partitions[slot].leading_epoch() else { return Some(op) };
-        let (flow, len) = (WriterFlow::of(to, id), records.len());
+        let (epoch, is_copy, len) = (copy_epoch.unwrap_or(epoch), copy_epoch.is_some(), records.len());
         let is_modest = self.charge(flow, slot, len, *acks);
         let is_next =
             if is_modest { !self.queue.flows.contains_key(&flow) } else { self.queue.order.is_empty() };
@@ -111,7 +121,15 @@ impl Replicas {
         let options = AppendOptions { to, acks: *acks, deadline: *deadline };
         self.queue.push(
             flow,
-            QueuedAppend { id, epoch, options, records: records.clone(), arrived: self.now, is_modest },
+            QueuedAppend {
+                id,
+                epoch,
+                options,
+                records: records.clone(),
+                arrived: self.now,
+                is_modest,
+                is_copy,
+            },
         );
         self.timers.set_at_latest(ReplicasTimer::Queue, *deadline);
         None
@@ -195,8 +213,16 @@ impl Replicas {
                 options: AppendOptions { to, acks, deadline },
                 records,
                 arrived,
+                is_copy,
                 ..
             } = self.queue.pop()?;
+            if is_copy {
+                return Some((
+                    to,
+                    id,
+                    Op::Copy(Box::new(CopyOp { epoch, deadline, step: CopyStep::Append(records) })),
+                ));
+            }
             if self.leading_epoch(id) == Some(epoch) {
                 self.tracer.on_dequeued(to, arrived);
                 return Some((to, id, Op::Append { acks, deadline, records }));

@@ -75,6 +75,7 @@ impl Replicas {
         timestamp_ahead_ms_max: &dyn Fn(PartitionId) -> i64,
     ) -> Result<(Offset, Offset), PartitionError> {
         let partition = &self.partitions[slot];
+        partition.check_writable()?;
         let batch_bytes_max = partition.config().batch_bytes_max.min(self.batch_bytes_max);
         let limits = Limits { batch_bytes_max, keys_required: partition.config().log.compact };
         let mut rewritten = Vec::new();

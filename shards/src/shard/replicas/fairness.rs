@@ -52,6 +52,11 @@ pub enum WriterFlow {
 }
 
 impl WriterFlow {
+    /// All copies of a node's mirrors are one flow, so that a backlog over many partitions counts as bulk.
+    pub fn of_mirror(to: ReplyTo) -> Self {
+        Self::Connection(to.shard, to.conn)
+    }
+
     pub fn of(to: ReplyTo, partition: PartitionId) -> Self {
         if to.shard == ShardId::OUTSIDE || to.conn == ConnId::INSIDE || GuestId::at(to.conn).is_some() {
             Self::InProcess(to.shard, to.conn, partition)

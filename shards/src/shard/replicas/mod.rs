@@ -7,6 +7,7 @@
 mod append_queue;
 mod appends;
 mod bulk_pacer;
+mod copies;
 mod damage;
 mod deferred;
 mod deletions;
@@ -261,20 +262,27 @@ impl Replicas {
                 let result =
                     partition.check_epoch(current_epoch).map(|()| partition.end_of_epoch_for_client(epoch));
                 let is_older = partition.first_offset() < partition.log_start()
-                    && partition.end_of_epoch(epoch).is_none();
+                    && partition.end_of_epoch(epoch).is_none()
+                    && partition.end_of_source_epoch(epoch).is_none();
                 match result {
                     Ok(Some(local)) if is_older => self.pass_to_tier(to, slot, TierJob::EpochEnd { local }),
                     _ => self.answer(to, Answer::EpochEnd(result)),
                 }
             }
             Op::DeleteRecords { before, deadline } => {
-                if let Err(error) = self.delete_records(to, slot, before, deadline) {
+                let allowed = self.partitions[slot].check_writable();
+                if let Err(error) = allowed.and_then(|()| self.delete_records(to, slot, before, deadline)) {
                     self.answer(to, Answer::Deleted(Err(error)));
                 }
             }
             Op::WriteTransactional { current_epoch, deadline, writes } => {
                 let options = appends::AppendOptions { to, acks: Acks::All, deadline };
                 self.write_transactional(slot, options, current_epoch, &writes);
+            }
+            Op::Copy(ref copy) => {
+                if let Err(error) = self.copy(to, slot, copy) {
+                    self.answer(to, Answer::refusal(&op, error));
+                }
             }
             Op::Call(_) => self.answer(to, Answer::Called(Err(PartitionError::NotOwned))),
             Op::Tier(order) => {

@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::Replicas;
 use crate::ids::{PartitionId, ShardId, TopicId};
+use crate::mail::copy::CopyRole;
 use crate::tier::TieredRange;
 
 /// Looks up a topic's name, and the shard that owns a partition.
@@ -14,6 +15,8 @@ pub trait TopicLookup {
     fn owner(&self, partition: PartitionId) -> Option<ShardId>;
 
     fn tiered(&self, partition: PartitionId) -> Option<TieredRange>;
+
+    fn copy(&self, partition: PartitionId) -> Option<CopyRole>;
 }
 
 /// Displays a partition with the name of its topic, as in `orders/4`. If

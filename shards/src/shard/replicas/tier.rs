@@ -17,9 +17,10 @@ pub(super) struct TieredReplicas {
 }
 
 impl Replicas {
-    /// Takes a replica's history from the latest metadata.
+    /// Takes a replica's history, in a bucket or in another cluster, from the latest metadata.
     pub fn learn_history(&mut self, slot: Slot) {
         let partition = &mut self.partitions[slot];
+        partition.copy = self.topics.as_ref().and_then(|topics| topics.copy(partition.id)).map(Box::new);
         partition.tiered = self.topics.as_ref().and_then(|topics| topics.tiered(partition.id)).map(Box::new);
         if partition.tiered.is_some() {
             self.tier.slots.insert(slot);

@@ -16,7 +16,9 @@ use crate::log::Slot;
 use crate::mail::{Answer, Op, PartitionError, ReplyTo};
 use crate::time::Instant;
 use crate::transaction::ledger::Entry;
-use crate::transaction::{CoordinatorStamp, Producer, TransactionClaim, Verification, Write};
+use crate::transaction::{
+    CoordinatorStamp, EndTransactionRequest, Producer, TransactionClaim, Verification, Write,
+};
 
 /// How long to wait for the transaction coordinator's answer before asking again.
 const RETRY: Duration = Duration::from_millis(200);
@@ -80,6 +82,10 @@ impl Replicas {
             return Some(*op);
         };
         let (replica, all) = (&mut self.partitions[slot], &mut self.unverified);
+        // A verification must not outlast the marker, which a copy drops.
+        if replica.check_writable().is_err() {
+            return Some(*op);
+        }
         if !replica.needs_verification(producer) && !all.numbers.contains_key(&(partition, producer)) {
             return Some(*op);
         }
@@ -165,14 +171,28 @@ impl Replicas {
         writes: &[Write],
     ) {
         let base = self.partitions[slot].log_end();
-        match writes.iter().try_for_each(|write| self.write_one(slot, epoch, write)) {
+        let is_decided = |write: &Write| matches!(write, Write::End(EndTransactionRequest::Decided(..)));
+        let outcome = match self.partitions[slot].check_writable() {
+            Ok(()) => writes.iter().try_for_each(|write| self.write_one(slot, epoch, write)),
+            // A copy has no record of the transaction, and its coordinator would repeat a refused marker for ever.
+            Err(PartitionError::ReadOnly) if writes.iter().all(is_decided) => {
+                self.partitions[slot].check_epoch(Some(epoch))
+            }
+            refused => refused,
+        };
+        match outcome {
             Ok(()) => self.acknowledge(slot, options, base, self.partitions[slot].log_end()),
             Err(error) => self.refuse_append(options.to, error),
         }
         self.settle(slot);
     }
 
-    fn write_one(&mut self, slot: Slot, epoch: LeaderEpoch, write: &Write) -> Result<(), PartitionError> {
+    pub(super) fn write_one(
+        &mut self,
+        slot: Slot,
+        epoch: LeaderEpoch,
+        write: &Write,
+    ) -> Result<(), PartitionError> {
         let partition = &mut self.partitions[slot];
         partition.check_epoch(Some(epoch))?;
         if partition.is_under_min() {

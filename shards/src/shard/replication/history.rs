@@ -1,4 +1,4 @@
-//! A new leader's log has to continue the partition's history in the bucket (rule R55).
+//! A new leader's log has to continue the partition's history in the bucket (rule R55), or at a mirror's source (rule R73).
 
 use super::JOIN_RETRY;
 use super::core::ReplicationCore;
@@ -46,6 +46,11 @@ pub(super) fn continue_history(
     let partition = &replicas.partitions[slot];
     let Some(end) = partition.history_end_if_apart() else { return true };
     let (id, log) = (partition.id, partition.log_start()..partition.log_end());
+    let reason = if partition.tiered.is_some() {
+        "the records in the bucket end"
+    } else {
+        "the mirror's source begins"
+    };
     let is_emptied = log.end <= end
         || (ensure_marked_suspect(core, replicas, slot)
             && repairs.may_truncate(core, replicas, slot, end, epoch)
@@ -56,7 +61,7 @@ pub(super) fn continue_history(
     core.log_event(
         LogLineKind::Emptied,
         format_args!(
-            "{}: restarting the log at {end}, where the records in the bucket end; it ended at {}",
+            "{}: restarting the log at {end}, where {reason}; it ended at {}",
             replicas.named(id),
             log.end
         ),

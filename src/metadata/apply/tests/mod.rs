@@ -4,6 +4,7 @@ mod draining;
 mod elections;
 mod handovers;
 mod isr;
+mod mirrors;
 mod nodes;
 mod queues;
 mod quorum;

@@ -459,6 +459,9 @@ impl KafkaCalls {
             Some(error) => error,
             // The node has not heard of the topic yet, or it is deleted, which the metadata will tell.
             None if is(ErrorCode::UnknownTopicOrPartition) || is(ErrorCode::UnknownTopicId) => E::NotOwned,
+            None if is(ErrorCode::InvalidTopic) && self.env.image().mirrors.is_read_only(self.topic_id) => {
+                E::ReadOnly
+            }
             None if is(ErrorCode::InvalidTopic) || is(ErrorCode::PolicyViolation) => E::InvalidBatch,
             None if is(ErrorCode::TransactionalIdAuthorizationFailed) => E::Denied,
             None if is(ErrorCode::GroupAuthorizationFailed) => E::Denied,

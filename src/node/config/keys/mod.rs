@@ -131,6 +131,7 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ),
     ("kafka", "The listeners for Kafka clients."),
     ("admin", "The admin port, which speaks HTTP."),
+    ("mirror", "Copies of the topics of other clusters; see `highwater mirror`."),
     ("log", "What the node prints about itself, on standard error."),
 ];
 

@@ -404,6 +404,18 @@ pub(super) const KEYS: &[ConfigKey] = &[
             "Where the page shows messages, whatever the ACLs say: `loopback` (on this host), `anywhere` or `nowhere`."
         ]
     ),
+    key!(
+        "mirror.sources_dir",
+        Or("none", FilePath),
+        |c| c.mirror.sources_dir,
+        ["The folder in which NAME.yaml says how to reach the source of the mirror NAME. All nodes need it."]
+    ),
+    key!(
+        "mirror.memory_bytes",
+        size(4 * MIB, 64 * GIB, 1),
+        |c| c.mirror.memory_bytes,
+        ["Memory for records on their way from the sources; at most an eighth of the node's."]
+    ),
     key!("log.format", words::<LogFormat>(), |c| c.log.format, ["`human` or `json` (one object per line)."]),
     key!(
         "log.level",

@@ -27,11 +27,10 @@ use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::mail::tier::{Backlog, TierCommand, TierNotice};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadOut, Token};
 use highwater_shards::reactor::clock;
-use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
+use highwater_shards::reactor::outside::{Gate, Visitor};
 use highwater_shards::time::Instant;
 pub(crate) use highwater_tier::Status;
 use highwater_tier::{Fault, Findings, Listed, Offsets, Safeguards, Scope, Settings, Tier, World};
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::LocalSet;
 
@@ -41,6 +40,7 @@ pub use self::background::RestoreProgress;
 #[doc(hidden)]
 pub use self::restore::{BucketRestoreReport, RestoreOptions};
 use self::store::BucketClient;
+use super::side_thread::{self, AnswerInbox};
 use super::{Command, NodeClient, NodeError, ask};
 use crate::config::{Config, CorePlan, Remote};
 use crate::metadata::image::Image;
@@ -155,19 +155,13 @@ impl OpenedBucket {
         let mut safeguards = Safeguards::default();
         safeguards.delete_delay = remote.delete_delay;
         safeguards.scrub_bytes_per_second = remote.scrub_bytes_per_second;
-        let (answers, inbox) = mpsc::unbounded_channel();
-        let enter =
-            |(shard, gate): (usize, &Gate)| gate.enter(Arc::new(ShardAnswerSender(shard, answers.clone())));
-        let (shards, commands) = (gates.iter().enumerate().map(enter).collect(), commands.downgrade());
+        let ((shards, inbox), commands) = (side_thread::enter(gates), commands.downgrade());
         let ((status_sender, status), (tasks, queued)) =
             (watch::channel(Status::default()), mpsc::channel(1));
-        let (cores, data_dir) = (spare_cores(plan), config.storage.data_dir.clone());
+        let data_dir = config.storage.data_dir.clone();
         let (runtime, seed) =
             (tokio::runtime::Builder::new_current_thread().enable_all().build()?, crate::entropy::entropy()?);
-        std::thread::Builder::new().name("bucket".into()).spawn(move || {
-            // Where either is not allowed, the thread only competes with the shards.
-            _ = cores.map(|cores| sched_setaffinity(None, &cores));
-            _ = rustix::process::nice(10);
+        side_thread::spawn("bucket", plan, move || {
             let (store, count) = (self.0, Cell::new(u64::from_ne_bytes(seed) >> 1));
             let node = NodeTierIo {
                 store,
@@ -187,31 +181,9 @@ impl OpenedBucket {
     }
 }
 
-/// Returns the cores on which no shard is pinned, if there are any.
-fn spare_cores(plan: &CorePlan) -> Option<CpuSet> {
-    let mut cores = sched_getaffinity(None).ok()?;
-    for taken in [plan.shards.clone(), vec![plan.control]] {
-        let mut fewer = cores;
-        taken.iter().flatten().for_each(|core| fewer.unset(core.0.into()));
-        cores = if fewer.count() > 0 { fewer } else { cores };
-    }
-    Some(cores)
-}
-
-struct ShardAnswerSender(usize, mpsc::UnboundedSender<(usize, Token, Answer)>);
-
-// The channel is bounded by the operations that clients have in flight. Without the thread the node is ending.
-impl Answers for ShardAnswerSender {
-    fn on_answer(&self, token: Token, answer: Answer) {
-        _ = self.1.send((self.0, token, answer));
-    }
-
-    fn on_end(&self) {}
-}
-
 async fn serve(
     tier: Rc<Tier<NodeTierIo>>,
-    mut inbox: mpsc::UnboundedReceiver<(usize, Token, Answer)>,
+    mut inbox: AnswerInbox,
     status: watch::Sender<Status>,
     mut tasks: mpsc::Receiver<OperatorTask>,
 ) {

@@ -311,6 +311,7 @@ impl TaskEnv {
 fn set_deadline(op: &mut Op, at: Instant) {
     match op {
         Op::Append { deadline, .. } | Op::DeleteRecords { deadline, .. } => *deadline = at,
+        Op::Copy(copy) => copy.deadline = at,
         Op::InTransaction(_, op) => set_deadline(op, at),
         _ => {}
     }

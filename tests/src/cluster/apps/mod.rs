@@ -1,4 +1,4 @@
-//! Runs the real services, queues, tiered storage and handles on the cluster's logs. Their clients and threads are async tasks.
+//! Runs the real services, queues, tiered storage, mirrors and handles on the cluster's logs. Their clients and threads are async tasks.
 //!
 //! [`Workloads::direct`] has the course of a run. Each wait in it has a bound, which begins when the faults end.
 
@@ -6,6 +6,7 @@ mod env;
 mod executor;
 mod handles;
 mod host;
+mod mirror;
 mod operator;
 mod queue_troubles;
 mod queues;
@@ -18,7 +19,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::{join_all, join4, join5};
+use futures_util::future::{join, join_all, join4, join5};
 use highwater::control::LocalId;
 use highwater::metadata::image::Image;
 use highwater::metadata::request::Reply;
@@ -32,6 +33,7 @@ use highwater_shards::time::Instant;
 use self::env::{MS, TaskEnv};
 pub use self::env::{OF_APPS, TaskEffect};
 use self::handles::HandleLoad;
+use self::mirror::MirrorLoad;
 use self::queues::QueueLoad;
 use self::services::ServiceLoad;
 use self::tier::TierLoad;
@@ -52,6 +54,7 @@ pub struct Workloads {
     queues: Rc<QueueLoad>,
     tier: Rc<TierLoad>,
     handles: Option<HandleLoad>,
+    mirror: Option<MirrorLoad>,
     is_over: Cell<bool>,
 }
 
@@ -70,7 +73,9 @@ impl Workloads {
         when(on.queues, self.queues.create()).await;
         when(on.bucket, self.tier.create()).await;
         join_all(self.handles.iter().map(HandleLoad::create)).await;
-        let deposed = [&[services::SERVICE, queues::JOBS, tier::KEPT][..], &handles::TOPICS].concat();
+        join_all(self.mirror.iter().map(MirrorLoad::create)).await;
+        let deposed =
+            [&[services::SERVICE, queues::JOBS, tier::KEPT][..], &handles::TOPICS, &mirror::TOPICS].concat();
         join4(
             self.load(),
             when(on.meddling, operator::meddle(env)),
@@ -88,6 +93,7 @@ impl Workloads {
             self.load().await;
             env.bring_back(node).await;
         }
+        join_all(self.mirror.iter().map(MirrorLoad::audit)).await;
         join_all(self.handles.iter().map(HandleLoad::audit)).await;
         when(on.queues && on.handles, queue_troubles::run(env, self.queues.bytes_max)).await;
         when(on.services, self.services.audit()).await;
@@ -103,7 +109,10 @@ impl Workloads {
             when(on.services, self.services.run()),
             when(on.queues, self.queues.run()),
             when(on.bucket, self.tier.run()),
-            join_all(self.handles.iter().map(HandleLoad::run)),
+            join(
+                join_all(self.handles.iter().map(HandleLoad::run)),
+                join_all(self.mirror.iter().map(MirrorLoad::run)),
+            ),
             join_all(remote.map(|program| self.services.call_through(program))),
         )
         .await;
@@ -136,8 +145,17 @@ impl Apps {
         let env = TaskEnv::new(config);
         let (services, queues, tier) = (ServiceLoad::new(&env), QueueLoad::new(&env), TierLoad::new(&env));
         let handles = config.apps.handles.then(|| HandleLoad::new(&env));
+        let mirror = config.apps.mirror.then(|| MirrorLoad::new(&env));
         Self {
-            all: Rc::new(Workloads { env, services, queues, tier, handles, is_over: Cell::new(false) }),
+            all: Rc::new(Workloads {
+                env,
+                services,
+                queues,
+                tier,
+                handles,
+                mirror,
+                is_over: Cell::new(false),
+            }),
             wakes_at: None,
         }
     }
@@ -152,6 +170,7 @@ impl Apps {
         if self.all.env.config.apps.bucket {
             self.all.tier.start(node);
         }
+        self.all.mirror.iter().for_each(|mirror| mirror.start(node));
         let links = self.all.handles.as_ref().map(|handles| {
             handles.programs.start(Some((node, process)));
             handles.programs.start_hosts(node, process)

@@ -568,6 +568,11 @@ impl Plane<SimWire> for ControlPlanes {
             None => cx.config.balancing.as_ref().and_then(|run| run.rack(node)),
         };
         member.host.start(&self.oracle, settings);
+        if cx.config.apps.mirror {
+            // This is the entropy that comes closest to the ids of a Kafka.
+            member.host.control =
+                member.host.control.take().map(|control| control.with_producer_ids(0, Default::default()));
+        }
         let wall_ms = clocks::date_ms(cx.config.seed) + clocks::wall_ms(cx.now);
         member
             .host

@@ -1,5 +1,5 @@
 //! The admin HTTP server: metrics, health, readiness and a summary of the
-//! cluster. Only the routes in `bucket`, `cluster`, `cores`, `damage`, `members`, `operations` and `set_aside` can
+//! cluster. Only the routes in `bucket`, `cluster`, `cores`, `damage`, `members`, `mirrors`, `operations` and `set_aside` can
 //! change anything.
 //!
 //! The server runs on the control core's thread, so an answer also proves that the control core is alive. The number of
@@ -14,6 +14,8 @@ mod cores;
 mod damage;
 pub(super) mod guard;
 pub(super) mod members;
+#[cfg(feature = "mirror")]
+mod mirrors;
 mod operations;
 mod page;
 mod set_aside;
@@ -179,6 +181,10 @@ async fn answer(
     if bucket::ROUTES.contains(&path) {
         return bucket::change(request, client, page).await;
     }
+    #[cfg(feature = "mirror")]
+    if path == mirrors::ROUTE {
+        return mirrors::change(request, client, page).await;
+    }
     if path == set_aside::ROUTE {
         return set_aside::change(request, client, page).await;
     }
@@ -197,6 +203,7 @@ async fn answer(
             | "/cluster/services"
             | "/cluster/hosts"
     ) || balance::is_route(path)
+        || (cfg!(feature = "mirror") && path == "/cluster/mirrors")
     {
         if request.extensions().get::<guard::Superuser>().is_none()
             && let Err((status, why)) = page::check_host(&page.hosts, request.headers())
@@ -205,6 +212,10 @@ async fn answer(
         }
         if balance::is_route(path) {
             return operations::respond(balance::look(path, commands).await);
+        }
+        #[cfg(feature = "mirror")]
+        if path == "/cluster/mirrors" {
+            return operations::respond(Ok(serde_json::json!(page.mirrors().await).to_string()));
         }
         if path == "/cluster/cores" {
             return operations::respond(Ok(page.placement().await));
@@ -236,6 +247,11 @@ async fn answer(
     let of_bucket = || page.local.bucket_status().as_ref().map(metrics::bucket::render);
     #[cfg(not(feature = "remote"))]
     let of_bucket = || None::<String>;
+    #[cfg(feature = "mirror")]
+    let of_mirrors =
+        async || metrics::mirrors::render(&snapshot.image.mirrors, &page.local.mirrors.report().await);
+    #[cfg(not(feature = "mirror"))]
+    let of_mirrors = async || String::new();
     match path {
         "/metrics" => typed(
             StatusCode::OK,
@@ -250,6 +266,7 @@ async fn answer(
                     .unwrap_or_default()
                 + &metrics::io_backend(&page.local.io)
                 + &of_bucket().unwrap_or_default()
+                + &of_mirrors().await
                 + &metrics::scrape(&snapshot, commands).await
                 + &metrics::queues::render(
                     &page.local.queues().await,

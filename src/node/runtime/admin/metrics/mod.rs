@@ -8,6 +8,8 @@
 pub(super) mod bucket;
 mod certificates;
 mod lag;
+#[cfg(feature = "mirror")]
+pub(super) mod mirrors;
 mod mismatches;
 mod peers;
 mod protocols;

@@ -479,6 +479,14 @@ fn the_manual_lists_every_metric() {
     #[cfg(feature = "remote")]
     let text = text
         + &bucket::render(&crate::runtime::bucket::Status { full_in_seconds: Some(1), ..Default::default() });
+    #[cfg(feature = "mirror")]
+    let text = {
+        let (mut all, mut report) =
+            (snapshot.image.mirrors.clone(), highwater_mirror::status::NodeReport::default());
+        all.specs.push(Default::default());
+        report.topics.push(Default::default());
+        text + &mirrors::render(&all, &Ok(vec![report]))
+    };
     let mut rows = BTreeSet::new();
     for family in text.split("# HELP ").skip(1) {
         let mut lines = family.lines();

@@ -28,6 +28,8 @@ use crate::runtime::admin::damage::{NoReportReason, NodeRepairReport};
 use crate::runtime::bucket::{BucketHandle, Status};
 use crate::runtime::data_dir::{PARTITIONS, space};
 use crate::runtime::io_backend::IoStatus;
+#[cfg(feature = "mirror")]
+use crate::runtime::mirror::MirrorHandle;
 use crate::runtime::{Command, ask};
 
 /// Maximum number of queries in progress. Further ones are refused.
@@ -60,6 +62,8 @@ pub struct LocalQueryHandler {
     reading: Mutex<()>,
     #[cfg(feature = "remote")]
     pub(in crate::runtime) bucket: Option<BucketHandle>,
+    #[cfg(feature = "mirror")]
+    pub(in crate::runtime) mirrors: MirrorHandle,
 }
 
 impl LocalQueryHandler {
@@ -93,12 +97,19 @@ impl LocalQueryHandler {
             reading: Mutex::new(()),
             #[cfg(feature = "remote")]
             bucket: None,
+            #[cfg(feature = "mirror")]
+            mirrors: MirrorHandle::default(),
         }
     }
 
     #[cfg(feature = "remote")]
     pub(in crate::runtime) fn with_bucket(self, bucket: Option<BucketHandle>) -> Self {
         Self { bucket, ..self }
+    }
+
+    #[cfg(feature = "mirror")]
+    pub(in crate::runtime) fn with_mirrors(self, mirrors: MirrorHandle) -> Self {
+        Self { mirrors, ..self }
     }
 
     /// Returns `None` if the node neither has nor needs a bucket.
@@ -144,6 +155,12 @@ impl LocalQueryHandler {
             PageQuery::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
             PageQuery::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
             PageQuery::Queues => return Ok(seal(SCHEMA, &self.queues().await)),
+            #[cfg(feature = "mirror")]
+            PageQuery::Mirrors => return Ok(seal(SCHEMA, &self.mirrors.report().await)),
+            #[cfg(not(feature = "mirror"))]
+            PageQuery::Mirrors => {
+                return Ok(seal(SCHEMA, &Err::<(), _>("it was built without the feature `mirror`")));
+            }
             PageQuery::Bucket => {
                 #[cfg(feature = "remote")]
                 if let Some(status) = self.bucket_status() {
@@ -183,6 +200,7 @@ impl LocalQueryHandler {
             | PageQuery::Handoffs
             | PageQuery::Services
             | PageQuery::ServiceDetails
+            | PageQuery::Mirrors
             | PageQuery::Bucket
             | PageQuery::SetAside { .. }
             | PageQuery::SetAsideFiles(..)

@@ -16,6 +16,8 @@ mod handoffs;
 mod hosts;
 mod local;
 mod messages;
+#[cfg(feature = "mirror")]
+mod mirrors;
 mod overview;
 mod problems;
 mod query;
@@ -194,6 +196,7 @@ fn time_max(query: &PageQuery) -> Duration {
         PageQuery::Node
         | PageQuery::Io
         | PageQuery::BootId
+        | PageQuery::Mirrors
         | PageQuery::Damage
         | PageQuery::SetAside { is_for_page: true } => OVERVIEW_TIME_MAX,
         PageQuery::Move(_) => MOVE_TIME_MAX,

@@ -36,12 +36,13 @@ impl AdminPage {
         let other_clusters = self.local.command(|reply| Command::OtherClusters { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
         let queries = snapshot.image.nodes.keys().map(|node| (*node, PageQuery::Node)).collect();
-        let (answers, damage, set_aside, io, bucket, hosts) = tokio::join!(
+        let (answers, damage, set_aside, io, bucket, mirrors, hosts) = tokio::join!(
             self.ask(queries),
             self.ask_all(&snapshot.image, PageQuery::Damage),
             self.set_aside(&snapshot.image, true),
             self.ask_all(&snapshot.image, PageQuery::Io),
             self.bucket_problem(&snapshot.image),
+            self.mirror_overview(),
             self.critical_hosts(&snapshot)
         );
         let (this, addresses) = (self.node, self.addresses.clone());
@@ -52,7 +53,7 @@ impl AdminPage {
                 &snapshot,
                 &answers,
                 (&survey, bucket, fallback_problem(&io.decode().0)),
-                (&other_clusters, &hosts),
+                (&other_clusters, &hosts, mirrors),
                 &addresses,
                 is_brief,
             )
@@ -60,6 +61,20 @@ impl AdminPage {
         .await;
         *latest = Some((Instant::now(), json.clone()));
         Some(json)
+    }
+
+    #[cfg(feature = "mirror")]
+    async fn mirror_overview(&self) -> MirrorOverview {
+        let all = self.mirrors().await;
+        MirrorOverview {
+            problems: all.iter().filter_map(super::problems::mirrors::mirror_problem).collect(),
+            json: json!(all),
+        }
+    }
+
+    #[cfg(not(feature = "mirror"))]
+    async fn mirror_overview(&self) -> MirrorOverview {
+        MirrorOverview { problems: Vec::new(), json: json!([]) }
     }
 
     #[cfg_attr(not(feature = "remote"), expect(unused_variables, reason = "there is no bucket"))]
@@ -74,12 +89,17 @@ impl AdminPage {
     }
 }
 
+struct MirrorOverview {
+    problems: Vec<ClusterProblem>,
+    json: serde_json::Value,
+}
+
 fn render(
     this: NodeId,
     snapshot: &Snapshot,
     answers: &NodeAnswers,
     (survey, bucket, fallback): (&DamageSurvey, Option<ClusterProblem>, Option<ClusterProblem>),
-    (other_clusters, critical_hosts): (&[OtherCluster], &[Vec<NodeId>]),
+    (other_clusters, critical_hosts, mirrors): (&[OtherCluster], &[Vec<NodeId>], MirrorOverview),
     addresses: &AddressFlags,
     is_brief: bool,
 ) -> String {
@@ -93,7 +113,7 @@ fn render(
         survey,
         addresses,
     };
-    let (health, mut problems) = facts.diagnose(bucket);
+    let (health, mut problems) = facts.diagnose(bucket.into_iter().chain(mirrors.problems));
     problems.splice(..0, other_clusters.iter().map(other_cluster_problem));
     let voters = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect_tree();
     let outages = outages(image, &voters);
@@ -119,6 +139,7 @@ fn render(
             "unrepairable": survey.total(|node| node.unrepairable),
             "comparing": survey.total(|node| node.comparing),
         },
+        "mirrors": mirrors.json,
         "problems": problems,
         "outages": Vec::from_iter(of_hosts.chain(outages)),
         "nodes": nodes,

@@ -60,6 +60,8 @@ pub enum PageQuery {
     ServiceDetails,
     /// Requests an `Option<String>` with the boot id of the node's kernel.
     BootId,
+    /// Requests the node's part in the mirrors.
+    Mirrors,
 }
 
 /// The longest of a shard's recent stalls.

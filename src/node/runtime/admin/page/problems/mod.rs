@@ -4,6 +4,8 @@
 pub mod bucket;
 mod damage;
 pub mod io_backend;
+#[cfg(feature = "mirror")]
+pub mod mirrors;
 mod mismatches;
 pub mod other_cluster;
 
@@ -138,11 +140,14 @@ pub struct DiagnosisInput<'a> {
 impl DiagnosisInput<'_> {
     /// Returns the counts of unhealthy partitions, and the cluster's problems. The most severe problems come first.
     /// Within one severity, causes come before their effects.
-    pub fn diagnose(&self, bucket_problem: Option<ClusterProblem>) -> (TopicHealth, Vec<ClusterProblem>) {
+    pub fn diagnose(
+        &self,
+        others: impl IntoIterator<Item = ClusterProblem>,
+    ) -> (TopicHealth, Vec<ClusterProblem>) {
         let mut problems: Vec<ClusterProblem> =
             self.nodes.iter().filter_map(|node| self.of_state(node)).collect();
         problems.extend(self.of_controller());
-        problems.extend(bucket_problem);
+        problems.extend(others);
         problems.extend(self.disk_problem());
         problems.extend(self.of_removed());
         problems.extend(self.of_damage());

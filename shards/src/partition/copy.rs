@@ -1,0 +1,57 @@
+//! The rules of a replica whose partition is or was a mirror's copy (rules R71 to R73). This module is pure.
+
+use super::Partition;
+use crate::ids::{LeaderEpoch, Offset, Producer};
+use crate::mail::copy::CopyPhase;
+use crate::mail::{EpochEnd, PartitionError};
+
+impl Partition {
+    #[inline]
+    pub(crate) fn copy_phase(&self) -> Option<CopyPhase> {
+        self.copy.as_ref().map(|copy| copy.phase)
+    }
+
+    /// Refuses a client's write to a copy that is not promoted.
+    #[inline]
+    pub(crate) fn check_writable(&self) -> Result<(), PartitionError> {
+        match self.copy_phase() {
+            None | Some(CopyPhase::Promoted) => Ok(()),
+            // Other nodes may know already that it is promoted, so the client tries again.
+            Some(CopyPhase::Promoting) => Err(PartitionError::NotLeader),
+            Some(CopyPhase::Copying | CopyPhase::Failed) => self.leader().and(Err(PartitionError::ReadOnly)),
+        }
+    }
+
+    /// Checks whether the mirror may act as it does in `phase`.
+    pub(crate) fn admit_copy(&self, epoch: LeaderEpoch, phase: CopyPhase) -> Result<(), PartitionError> {
+        self.check_epoch(Some(epoch))?;
+        if self.leader()?.is_resigning || self.copy_phase() != Some(phase) {
+            return Err(PartitionError::NotLeader);
+        }
+        if self.is_under_min() { Err(PartitionError::NotEnoughReplicas) } else { Ok(()) }
+    }
+
+    /// Whether the log is committed in this leader epoch, so that no later leader has a longer one from an earlier epoch.
+    pub(crate) fn is_log_confirmed(&self) -> bool {
+        // A follower that has not subscribed counts as empty.
+        self.replicated_end() == Some(self.ends.log)
+            && (self.ends.log > Offset::ZERO
+                || self.in_sync().is_some_and(|in_sync| in_sync.have_all_subscribed()))
+    }
+
+    pub(crate) fn open_transactions(&self) -> Vec<Producer> {
+        let open = self.ledger().into_iter().flat_map(|ledger| ledger.open());
+        open.map(|(&id, begun)| Producer { id, epoch: begun.epoch }).collect()
+    }
+
+    /// Answers a consumer that has brought a leader epoch from the source. All copied records count as that epoch's.
+    pub(crate) fn end_of_source_epoch(&self, epoch: LeaderEpoch) -> Option<EpochEnd> {
+        let copy = self.copy.as_ref().filter(|copy| epoch < copy.first_epoch)?;
+        let end = match copy.phase {
+            // The consumer may be ahead of the copy, and then waits for it.
+            CopyPhase::Copying => Offset(i64::MAX.cast_unsigned()),
+            _ => copy.end.unwrap_or(self.ends.log).max(self.first_offset()),
+        };
+        Some(EpochEnd { epoch, end })
+    }
+}

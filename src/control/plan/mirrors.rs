@@ -1,0 +1,83 @@
+//! Plans what a mirror asks for, and keeps others from changing its copies. This module does no I/O.
+
+use std::slice::from_ref;
+
+use highwater_metadata::image::Topic;
+use highwater_metadata::mirrors::{COPIED_SETTINGS, MirrorChange};
+use highwater_metadata::request::MirrorRequest;
+use highwater_metadata::topic_config::REMOTE;
+use highwater_shards::mail::copy::CopyPhase;
+
+use super::*;
+
+pub(super) fn request(plan: &mut RequestPlan, request: &MirrorRequest, context: &mut PlanContext<'_>) {
+    if let Err(refusal) = check_level(FeatureLevel::MIRRORS, "mirrors", context.image) {
+        return plan.refuse(0, refusal);
+    }
+    plan.is_of_mirror = true;
+    match request {
+        MirrorRequest::Change(change) if change.weight() > STEP_BYTES_MAX => {
+            plan.refuse(
+                0,
+                Refusal::new(Why::LimitReached, "the lists of names are too long: use `*` in them"),
+            );
+        }
+        MirrorRequest::Change(change) => {
+            plan.push(Command::Mirror(change.clone()), vec![0], 0);
+            plan.raise_level(std::iter::once(FeatureLevel::MIRRORS), context.image);
+        }
+        MirrorRequest::Create(topic, copy) => {
+            let nodes = context.image.nodes.values().filter(|node| node.takes_replicas_when_up()).count();
+            let least = context.defaults.replication_factor_in(context.image);
+            let replication_factor =
+                topic.replication_factor.map(|factor| factor.min(nodes as u16).max(least));
+            create::topics(plan, &[NewTopic { replication_factor, ..topic.clone() }], context);
+            let Some(step) = plan.steps.back_mut() else { return };
+            let id = match &step.command {
+                Command::CreateTopics(topics) => topics[0].id,
+                Command::CreateStaged { topic, .. } => topic.id,
+                other => unreachable!("the last step creates the topic, and is not {other:?}"),
+            };
+            step.attach(Command::Mirror(MirrorChange::Adopt(id, copy.clone())));
+        }
+        MirrorRequest::Grow(more) => create::partitions(plan, from_ref(more), context),
+        MirrorRequest::Configure(alter) => configs::alter(plan, from_ref(alter), context),
+    }
+}
+
+/// Only its mirror changes the partitions and the copied settings of a copy, and only until it is promoted.
+pub(super) fn check_change(
+    plan: &RequestPlan,
+    topic: &Topic,
+    what: &str,
+    image: &Image,
+) -> Result<(), Refusal> {
+    let name = &topic.name;
+    let words = if plan.is_of_mirror && image.mirrors.phase(topic.id) != Some(CopyPhase::Copying) {
+        format!("topic '{name}' is not copied any more")
+    } else if !plan.is_of_mirror && image.mirrors.is_read_only(topic.id) {
+        format!(
+            "topic '{name}' is a mirror's copy, so {what} cannot be changed here before `highwater mirror promote`"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::new(Why::InvalidRequest, words))
+}
+
+pub(super) fn check_settings(
+    plan: &RequestPlan,
+    topic: &Topic,
+    changes: &[ConfigChange],
+    image: &Image,
+) -> Result<(), Refusal> {
+    let is_kept = |change: &&ConfigChange| {
+        let has_effect = match &change.op {
+            ConfigOp::Set(value) => topic.config.get(&change.key) != Some(value),
+            ConfigOp::Delete => topic.config.contains_key(&change.key),
+            _ => true,
+        };
+        has_effect && (change.key == REMOTE || COPIED_SETTINGS.contains(&&*change.key))
+    };
+    changes.iter().find(is_kept).map_or(Ok(()), |change| check_change(plan, topic, &change.key, image))
+}

@@ -1,0 +1,158 @@
+//! Applies changes of mirrors and of their copies.
+//!
+//! This module runs on the control core, and is pure and deterministic.
+
+use std::sync::Arc;
+
+use highwater_shards::ids::{LeaderEpoch, PartitionId, TopicId};
+use highwater_shards::mail::copy::CopyPhase;
+
+use super::{partition_ids, unknown};
+use crate::delta::Delta;
+use crate::image::{FeatureLevel, Image, PartitionState, Topic};
+use crate::mirrors::{CopyNote, CopyState, MIRRORS_MAX, MirrorChange, MirrorSpec, TopicCopy};
+use crate::request::{Refusal, Why};
+
+fn conflict(words: impl Into<String>) -> Result<(), Refusal> {
+    Err(Refusal::new(Why::Conflict, words))
+}
+
+impl Image {
+    pub(super) fn change_mirrors(&mut self, change: &MirrorChange, delta: &mut Delta) -> Result<(), Refusal> {
+        if self.feature_level < FeatureLevel::MIRRORS {
+            return conflict("the cluster's feature level is too low for mirrors");
+        }
+        delta.cluster = true;
+        match change {
+            MirrorChange::Define(spec) => return self.define_mirror(spec),
+            MirrorChange::Delete(name) => return self.delete_mirror(name),
+            MirrorChange::Adopt(topic, copy) => return self.adopt_copy(*topic, copy, delta),
+            MirrorChange::Note(partition, epoch, note) => {
+                return self.note_copy(*partition, *epoch, note, delta);
+            }
+            MirrorChange::Promote { topics, accepts_loss } => {
+                return self.promote(topics, *accepts_loss, delta);
+            }
+            MirrorChange::NextOffsetsRound => {
+                self.mirrors.offsets_round = self.mirrors.offsets_round.saturating_add(1)
+            }
+            MirrorChange::Strand(topic, why) if self.mirrors.phase(*topic) == Some(CopyPhase::Promoted) => {
+                self.mirrors.topics[topic].state = CopyState::Stranded(why.as_str().into());
+            }
+            MirrorChange::Strand(..) => return conflict("the topic is not promoted"),
+        }
+        Ok(())
+    }
+
+    fn define_mirror(&mut self, spec: &MirrorSpec) -> Result<(), Refusal> {
+        let specs = &mut self.mirrors.specs;
+        match specs.iter().position(|known| known.name == spec.name) {
+            Some(at) if specs[at].cluster_id == spec.cluster_id => specs[at] = Arc::new(spec.clone()),
+            Some(_) => {
+                return conflict(format!(
+                    "mirror '{}' copies another cluster: choose another name",
+                    spec.name
+                ));
+            }
+            None if specs.len() < MIRRORS_MAX => specs.push(Arc::new(spec.clone())),
+            None => return conflict(format!("the cluster has {MIRRORS_MAX} mirrors, which is its limit")),
+        }
+        Ok(())
+    }
+
+    fn delete_mirror(&mut self, name: &str) -> Result<(), Refusal> {
+        let copies = Vec::from_iter(self.mirrors.copies_of(name).map(|(id, _)| *id));
+        let read_only = copies.iter().find(|id| self.mirrors.is_read_only(**id));
+        if let Some(topic) = read_only.and_then(|id| self.topic_by_id(*id)) {
+            return conflict(format!(
+                "topic '{}' would stay read-only: first promote it with `highwater mirror promote`, or take it \
+                 off the list with `highwater mirror create` and delete it",
+                topic.name
+            ));
+        }
+        copies.iter().for_each(|id| self.mirrors.topics[id].mirror = None);
+        self.mirrors.specs.retain(|spec| spec.name != name);
+        Ok(())
+    }
+
+    fn adopt_copy(&mut self, id: TopicId, copy: &TopicCopy, delta: &mut Delta) -> Result<(), Refusal> {
+        let topic = self.topic_by_id(id).ok_or_else(|| unknown(id))?;
+        if self.mirrors.topics.contains_key(&id) {
+            return Ok(());
+        }
+        if copy.mirror.as_ref().and_then(|name| self.mirrors.spec(name)).is_none() {
+            return self.delete_topic(id, delta).map(drop);
+        }
+        let first =
+            |state: &PartitionState| PartitionState { leader_epoch: copy.first_epoch, ..state.clone() };
+        self.put_partitions(id, topic.partitions.iter().map(first).enumerate().collect());
+        self.mirrors.topics.insert(id, copy.clone());
+        Ok(())
+    }
+
+    pub(super) fn forget_copy(&mut self, deleted: &Topic) {
+        let promoted =
+            self.mirrors.topics.remove(&deleted.id).filter(|copy| copy.phase() == CopyPhase::Promoted);
+        let mirror = promoted.and_then(|copy| copy.mirror);
+        if let Some(spec) = self.mirrors.specs.iter_mut().find(|spec| Some(&*spec.name) == mirror.as_deref())
+        {
+            Arc::make_mut(spec).retired.push(deleted.name.to_string());
+        }
+    }
+
+    fn promote(&mut self, topics: &[TopicId], accepts_loss: bool, delta: &mut Delta) -> Result<(), Refusal> {
+        if !accepts_loss && topics.iter().any(|id| self.mirrors.phase(*id) == Some(CopyPhase::Failed)) {
+            return conflict("a topic has failed meanwhile");
+        }
+        for &id in topics {
+            if let Some(CopyPhase::Copying | CopyPhase::Failed) = self.mirrors.phase(id) {
+                let partitions = self.topic_by_id(id).expect("a copy goes with its topic").partitions.len();
+                self.set_copy_state(id, CopyState::Promoting(partitions as u32), delta);
+            }
+        }
+        Ok(())
+    }
+
+    fn note_copy(
+        &mut self,
+        id: PartitionId,
+        epoch: LeaderEpoch,
+        note: &CopyNote,
+        delta: &mut Delta,
+    ) -> Result<(), Refusal> {
+        let (mut state, mut noted) = (self.known_partition(id)?.0.clone(), self.mirrors.partition(id));
+        let Some(copy) = self.mirrors.topics.get(&id.topic).filter(|_| state.leader_epoch == epoch) else {
+            return conflict(format!("partition {id} has another leader epoch"));
+        };
+        match (note, &copy.state) {
+            (CopyNote::Progress { source_epoch, level_ms }, CopyState::Copying) => {
+                (noted.source_epoch, noted.level_ms) = (noted.source_epoch.max(*source_epoch), *level_ms);
+            }
+            (CopyNote::Floor(floor), CopyState::Copying) => {
+                noted.floor = noted.floor.max(*floor);
+                state.leader_epoch.0 += 1;
+                state.partition_epoch.0 += 1;
+                self.put_state(id, state, delta);
+            }
+            (CopyNote::Failed(why), CopyState::Copying) => {
+                self.set_copy_state(id.topic, CopyState::Failed(why.as_str().into()), delta);
+            }
+            (CopyNote::End(end), CopyState::Promoting(_)) => noted.end = noted.end.or(Some(*end)),
+            (CopyNote::Sealed, &CopyState::Promoting(left)) if noted.end.is_some() && !noted.is_sealed => {
+                noted.is_sealed = true;
+                match left - 1 {
+                    0 => self.set_copy_state(id.topic, CopyState::Promoted, delta),
+                    left => self.mirrors.topics[&id.topic].state = CopyState::Promoting(left),
+                }
+            }
+            _ => return conflict(format!("the copy of partition {id} is in another state")),
+        }
+        self.mirrors.partitions.insert(id, noted);
+        Ok(())
+    }
+
+    fn set_copy_state(&mut self, id: TopicId, state: CopyState, delta: &mut Delta) {
+        self.mirrors.topics[&id].state = state;
+        delta.changed.extend(partition_ids(self.topic_by_id(id).expect("a copy goes with its topic"), 0));
+    }
+}

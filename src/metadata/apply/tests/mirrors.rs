@@ -1,0 +1,120 @@
+//! The states of a copy, and their stored form. The cluster simulator runs the rest.
+
+use highwater_shards::ids::Offset;
+
+use super::*;
+use crate::mirrors::{CopyNote, CopyState, MirrorChange, MirrorSpec, TopicCopy};
+use crate::topic_config::partition_config;
+
+const FIRST: LeaderEpoch = LeaderEpoch(9);
+
+fn define() -> MirrorChange {
+    let (name, topics, cluster_id) = ("m".into(), vec!["*".into()], "c".into());
+    MirrorChange::Define(MirrorSpec {
+        name,
+        topics,
+        groups: Vec::new(),
+        bytes_per_second: Some(5),
+        cluster_id,
+        retired: Vec::new(),
+    })
+}
+
+fn adopt() -> MirrorChange {
+    MirrorChange::Adopt(
+        HELD.topic,
+        TopicCopy {
+            mirror: Some("m".into()),
+            source_id: TopicId(3),
+            first_epoch: FIRST,
+            state: CopyState::Copying,
+        },
+    )
+}
+
+fn promote(accepts_loss: bool) -> MirrorChange {
+    MirrorChange::Promote { topics: vec![HELD.topic], accepts_loss }
+}
+
+impl World {
+    fn mirroring() -> Self {
+        let mut world = Self::upgraded(1);
+        world.apply(Command::SetFeatureLevel(FeatureLevel::MIRRORS));
+        world.hold(&[1], &[("retention.ms", "1000")]);
+        assert!(world.takes(define()) && world.takes(adopt()));
+        world
+    }
+
+    fn takes(&mut self, change: MirrorChange) -> bool {
+        self.apply(Command::Mirror(change)).1 == Outcome::Stored(Ok(()))
+    }
+
+    fn notes(&mut self, note: CopyNote) -> bool {
+        self.takes(MirrorChange::Note(HELD, FIRST, note))
+    }
+
+    fn retention_ms(&self) -> Option<i64> {
+        partition_config(self.0.topic_by_id(HELD.topic).unwrap(), &self.0, &TopicDefaults::default())
+            .log
+            .retention_ms
+    }
+}
+
+#[test]
+fn a_failed_copy_keeps_its_records_and_its_mirror_until_its_loss_is_accepted() {
+    let mut world = World::mirroring();
+    assert!(world.notes(CopyNote::Failed("why".into())));
+    assert!(!world.takes(promote(false)) && world.takes(promote(true)));
+    assert!(!world.notes(CopyNote::Sealed), "the end comes first");
+    assert!(world.notes(CopyNote::End(Offset(4))) && world.notes(CopyNote::End(Offset(5))));
+    assert!(!world.takes(MirrorChange::Delete("m".into())) && world.retention_ms().is_none());
+    assert!(world.notes(CopyNote::Sealed) && world.takes(MirrorChange::Delete("m".into())));
+    assert!(world.takes(adopt()), "a repeat changes nothing");
+    assert_eq!(
+        (world.retention_ms(), world.0.mirrors.role(HELD).unwrap().end),
+        (Some(1000), Some(Offset(4)))
+    );
+    world.apply(Command::DeleteTopics(vec![HELD.topic]));
+    assert_eq!(world.0.mirrors, Default::default());
+}
+
+#[test]
+fn only_a_topic_that_is_deleted_before_its_promotion_is_copied_anew() {
+    for is_promoted in [false, true] {
+        let mut world = World::mirroring();
+        if is_promoted {
+            assert!(
+                world.takes(promote(false))
+                    && world.notes(CopyNote::End(Offset(4)))
+                    && world.notes(CopyNote::Sealed)
+            );
+        }
+        world.apply(Command::DeleteTopics(vec![HELD.topic]));
+        assert_eq!(world.0.mirrors.specs[0].retired.len(), usize::from(is_promoted));
+    }
+}
+
+#[test]
+fn a_floor_begins_a_leader_epoch_and_fences_the_notes_of_the_last() {
+    let mut world = World::mirroring();
+    assert!(world.notes(CopyNote::Floor(Offset(7))) && !world.notes(CopyNote::Floor(Offset(8))));
+    assert_eq!((world.epochs().0, world.0.mirrors.partition(HELD).floor), (FIRST.0 + 1, Offset(7)));
+}
+
+#[test]
+fn mirrors_keep_their_bytes() {
+    let (mut world, topic) = (World::mirroring(), HELD.topic.0 as u8);
+    let (spec, copy) = ([1, b'm', 1, 1, b'*', 0, 1, 5, 1, b'c', 0], [topic, 1, 1, b'm', 3, 9, 0]);
+    let note = MirrorChange::Note(
+        HELD,
+        FIRST,
+        CopyNote::Progress { source_epoch: Some(LeaderEpoch(2)), level_ms: 3 },
+    );
+    let commands = [define(), adopt(), note.clone(), promote(true)].map(Command::Mirror).into();
+    let rest = [37, 3, topic, 0, 9, 0, 1, 2, 6, 37, 5, 1, topic, 1];
+    assert_eq!(Entry { commands }.encode()[16..], [&[4, 37, 0][..], &spec, &[37, 2], &copy, &rest].concat());
+    assert!(world.takes(note) && world.takes(MirrorChange::NextOffsetsRound));
+    let stored = snapshot::encode(&world.0);
+    assert!(stored.ends_with(&[&[1][..], &spec, &[1], &copy, &[1, topic, 0, 1, 2, 6, 0, 0, 0, 1]].concat()));
+    assert_eq!(snapshot::decode(&stored).unwrap(), world.0);
+}

@@ -1,0 +1,178 @@
+//! Fetches from one broker of a source, for all partitions that it leads there and this node leads here.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use highwater_shards::ids::TopicId;
+
+use crate::follower::{Follower, Stage, Trouble};
+use crate::history::{check_epoch_end, epoch_to_ask};
+use crate::mirror::Mirror;
+use crate::offsets::{Bound, Place, bounds, epoch_ends};
+use crate::source::check;
+use crate::{Peer, ROOM_POLL, TICK, World};
+
+/// A partition that is ready meanwhile waits for the next fetch.
+const WAIT_MAX: Duration = Duration::from_millis(200);
+const FETCH_BYTES_MAX: usize = 4 << 20;
+
+/// A follower's attempt when a request was made for it.
+struct Member<W> {
+    follower: Rc<Follower<W>>,
+    attempt: u64,
+    place: Place,
+}
+
+impl<W: World> Member<W> {
+    fn handle(&self, answer: impl FnOnce() -> Result<(), Trouble>) {
+        let is_current = self.follower.state.borrow().attempt == self.attempt;
+        if is_current && let Err(trouble) = answer() {
+            self.follower.end_attempt(self.attempt, trouble);
+        }
+    }
+}
+
+/// Returns when the broker leads none of these partitions any more.
+pub async fn run<W: World>(mirror: &Mirror<W>, broker: &Peer) {
+    let (node, half) = (&mirror.node, mirror.node.settings.memory_bytes / 2);
+    loop {
+        let bytes_max = mirror.throttle.limit((half / node.fetchers.get()).min(FETCH_BYTES_MAX));
+        let (mut unchecked, mut ready, mut wait) = (Vec::new(), Vec::new(), WAIT_MAX);
+        for follower in mirror.followers.borrow().values() {
+            let state = follower.state.borrow();
+            let Some(place) = state.place.as_ref().filter(|place| place.leader == *broker) else { continue };
+            let member =
+                Member { follower: Rc::clone(follower), attempt: state.attempt, place: place.clone() };
+            // A partition that cannot commit takes only a part of the memory.
+            let has_room = state.uncommitted_bytes < half / 4 && node.uncommitted_bytes.get() < half;
+            match state.stage {
+                Stage::Unchecked => unchecked.push(member),
+                Stage::Fetching if has_room => ready.push(member),
+                Stage::Fetching => wait = ROOM_POLL,
+                Stage::Busy => wait = wait.min(TICK),
+                Stage::Resting => {}
+            }
+        }
+        if !unchecked.is_empty() {
+            compare_histories(&node.world, &unchecked).await;
+            wait = Duration::ZERO;
+        }
+        if !ready.is_empty() {
+            let bytes = fetch(&node.world, ready, bytes_max, wait).await;
+            mirror.throttle.charge(node.world.now(), bytes);
+            while mirror.throttle.is_spent(node.world.now()) {
+                node.world.sleep(TICK).await;
+            }
+        } else if wait == WAIT_MAX {
+            return;
+        } else {
+            node.world.sleep(ROOM_POLL).await;
+        }
+    }
+}
+
+/// All requests of an attempt name one leader epoch of the source, so the result holds as long as they succeed.
+async fn compare_histories<W: World>(world: &W, members: &[Member<W>]) {
+    let end = |member: &Member<W>| member.follower.state.borrow().next;
+    let places = Vec::from_iter(members.iter().map(|member| member.place.clone()));
+    let epochs =
+        Vec::from_iter(members.iter().map(|of| epoch_to_ask(of.follower.noted(), end(of), &of.place)));
+    let answers = epoch_ends(world, &places, &epochs).await;
+    let starts = bounds(world, &places, Bound::Start).await;
+    for (((member, epoch), answer), start) in members.iter().zip(epochs).zip(answers).zip(starts) {
+        member.handle(|| {
+            // Without ids, this is also how a topic shows that was made again.
+            if member.place.epoch < epoch && member.follower.state.borrow().source_id != TopicId::default() {
+                return Err(format!(
+                    "the source names a leader of {} from before its leader epoch {epoch}",
+                    member.place
+                )
+                .into());
+            }
+            check_epoch_end(&member.place, epoch, answer?, end(member)).map_err(Trouble::Lasting)?;
+            member.follower.state.borrow_mut().on_checked(start?);
+            Ok(())
+        });
+    }
+}
+
+/// Reads uncommitted, since a committed transaction's marker can lie behind the last stable offset. Returns the bytes.
+async fn fetch<W: World>(world: &W, mut members: Vec<Member<W>>, bytes_max: usize, wait: Duration) -> usize {
+    // A broker fills its answer in the order of the request, so the partition that has waited longest comes first.
+    let is_behind = |member: &Member<W>| member.follower.state.borrow().is_behind();
+    let longest = (0..members.len())
+        .min_by_key(|at| (!is_behind(&members[*at]), members[*at].follower.state.borrow().served_at));
+    members.rotate_left(longest.unwrap_or(0));
+    let share = bytes_max / members.iter().filter(|member| is_behind(member)).count().clamp(1, 4);
+    let (mut topics, mut names, mut asked) = (Vec::<FetchTopic>::new(), BTreeMap::new(), BTreeMap::new());
+    for member in &members {
+        let (Place { topic, index, epoch, .. }, state) = (&member.place, member.follower.state.borrow());
+        let partition = FetchPartition {
+            partition: index.0.cast_signed(),
+            current_leader_epoch: epoch.wire(),
+            fetch_offset: state.fetch_offset().wire(),
+            partition_max_bytes: share.max(1) as i32,
+            ..Default::default()
+        };
+        asked.insert((Arc::clone(topic), partition.partition), member);
+        match topics.last_mut().filter(|last| last.topic == *topic && last.topic_id == state.source_id) {
+            Some(last) => last.partitions.push(partition),
+            None => {
+                names.insert(state.source_id, topic);
+                topics.push(FetchTopic {
+                    topic: Arc::clone(topic),
+                    topic_id: state.source_id,
+                    partitions: vec![partition],
+                });
+            }
+        }
+    }
+    let versions = if names.contains_key(&TopicId::default()) { 10..=12 } else { 10..=13 };
+    let (max_wait_ms, max_bytes) = (wait.as_millis() as i32, bytes_max as i32);
+    let request = FetchRequest { max_wait_ms, min_bytes: 1, max_bytes, topics, ..Default::default() };
+    let owed_to_first = || is_behind(&members[0]).then(|| members[0].follower.state.borrow().fetch_offset());
+    let (owed, asked_ms, mut bytes) = (owed_to_first(), world.wall_ms(), 0);
+    let answer = world.call(&members[0].place.leader, versions, request).await.and_then(|answer| {
+        check(answer.error_code)
+            .map(|()| answer)
+            .map_err(|why| format!("the source refuses to be fetched: {why}"))
+    });
+    let answer = match answer {
+        Ok(answer) => answer,
+        Err(why) => {
+            members.iter().for_each(|member| member.handle(|| Err(why.clone().into())));
+            return 0;
+        }
+    };
+    for topic in answer.responses {
+        let name =
+            names.get(&topic.topic_id).filter(|_| topic.topic.is_empty()).map_or(&topic.topic, |name| name);
+        for data in topic.partitions {
+            bytes += data.records.as_ref().map_or(0, |records| records.len());
+            if let Some(member) = asked.remove(&(Arc::clone(name), data.partition_index)) {
+                member.handle(|| member.follower.on_fetched(&member.place, data, asked_ms));
+            }
+        }
+    }
+    // A Kafka answers with no partitions when a quota is used up.
+    if answer.throttle_time_ms > 0 {
+        world.sleep(Duration::from_millis(answer.throttle_time_ms.min(30_000) as u64)).await;
+        return bytes;
+    }
+    for member in asked.values() {
+        member.handle(|| Err(format!("the source leaves {} out of its answers", member.place).into()));
+    }
+    // The first partition gets a whole batch whatever its size. If it does not, the fetches must not spin.
+    if owed.is_some()
+        && owed_to_first() == owed
+        && members[0].follower.state.borrow().stage == Stage::Fetching
+    {
+        members[0].handle(|| {
+            Err(format!("the source has more of {}, but sends no whole batch: if its log ends in a gap, write a record there", members[0].place).into())
+        });
+    }
+    bytes
+}

@@ -1,0 +1,434 @@
+//! A partition's leader follows the source, within one local leader epoch.
+//!
+//! An *attempt* confirms where the local log ends, compares the histories, and then appends what its fetcher brings,
+//! without waiting for commits. Any error ends the attempt, and the next one begins from the log again.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_kafka::messages::fetch::PartitionData;
+use highwater_metadata::image::Image;
+use highwater_metadata::mirrors::{CopyNote, MirrorChange, PartitionCopy};
+use highwater_metadata::topic_config::{TopicDefaults, whole_log};
+use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, TopicId};
+use highwater_shards::mail::copy::{CopyOp, CopyPhase, CopyStep};
+use highwater_shards::mail::{Answer, Op, PartitionError};
+use highwater_shards::time::Instant;
+
+use crate::batches::{self, Appends};
+use crate::history::{self, Fingerprint};
+use crate::offsets::Place;
+use crate::source::Source;
+use crate::status::TopicFigures;
+use crate::{LOG, Node, Result, TICK, World};
+
+const OP_TIMEOUT: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// A change of leaders ends a few attempts, and is no problem.
+const FAILURES_UNTOLD: u32 = 3;
+
+/// Why an attempt ends.
+#[derive(Debug)]
+pub enum Trouble {
+    Passing(String),
+    /// The copy cannot stay equal, so the topic fails.
+    Lasting(String),
+}
+
+impl From<String> for Trouble {
+    fn from(why: String) -> Self {
+        Self::Passing(why)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Default)]
+pub enum Stage {
+    #[default]
+    Resting,
+    /// A task waits for the shard or the metadata.
+    Busy,
+    Unchecked,
+    Fetching,
+}
+
+#[derive(Default)]
+pub struct FollowerState {
+    /// Counts the attempts, so that late answers to an earlier one are dropped.
+    pub attempt: u64,
+    pub stage: Stage,
+    /// Where this attempt fetches.
+    pub place: Option<Place>,
+    pub source_id: TopicId,
+    /// `start <= committed <= next`, where `next` follows the batches that are on their way to the log.
+    start: Offset,
+    committed: Offset,
+    pub next: Offset,
+    pub uncommitted_bytes: usize,
+    /// The copy's last batch, until it has been compared with the source's.
+    last: Option<Fingerprint>,
+    /// That batch when it was last read, and its last offset.
+    last_read: Option<(Offset, Option<Fingerprint>)>,
+    source_start: Offset,
+    source_end: Option<Offset>,
+    /// The copy has all that the source had at this time, or was empty then.
+    level_ms: i64,
+    /// It has been behind since this time at the latest.
+    behind_since_ms: i64,
+    /// The source's high watermark at some time, which the copy has yet to reach.
+    goal: Option<(i64, Offset)>,
+    /// How long the source keeps tombstones, if the topic is compacted.
+    tombstone_ms: Option<i64>,
+    /// When a fetch last had records.
+    pub served_at: Instant,
+    is_tidying: bool,
+    retry_at: Instant,
+    failures: u32,
+    problem: String,
+}
+
+impl FollowerState {
+    pub fn fetch_offset(&self) -> Offset {
+        Offset(self.next.0 - u64::from(self.last.is_some())).max(self.source_start)
+    }
+
+    /// Whether the source is known to have records for the next fetch.
+    pub fn is_behind(&self) -> bool {
+        self.source_end.is_some_and(|end| self.next.max(self.source_start) < end)
+    }
+
+    pub fn on_checked(&mut self, source_start: Offset) {
+        (self.stage, self.source_start) = (Stage::Fetching, source_start);
+        self.last.take_if(|_| source_start >= self.next);
+    }
+
+    fn on_committed(&mut self, end: Offset) {
+        self.committed = self.committed.max(end);
+        if let Some((at_ms, _)) = self.goal.take_if(|(_, goal)| *goal <= self.committed) {
+            (self.level_ms, self.behind_since_ms, self.failures) = (at_ms, at_ms, 0);
+        }
+    }
+}
+
+pub struct Follower<W> {
+    node: Rc<Node<W>>,
+    source: Rc<Source>,
+    pub topic: Arc<str>,
+    pub id: PartitionId,
+    pub epoch: LeaderEpoch,
+    /// `Copying` or `Promoting`.
+    pub phase: CopyPhase,
+    pub state: RefCell<FollowerState>,
+}
+
+impl<W: World> Follower<W> {
+    pub fn new(
+        node: &Rc<Node<W>>,
+        source: &Rc<Source>,
+        topic: &Arc<str>,
+        id: PartitionId,
+        (epoch, phase): (LeaderEpoch, CopyPhase),
+    ) -> Rc<Self> {
+        let state = FollowerState { behind_since_ms: node.world.wall_ms(), ..Default::default() }.into();
+        Rc::new(Self {
+            node: Rc::clone(node),
+            source: Rc::clone(source),
+            topic: Arc::clone(topic),
+            id,
+            epoch,
+            phase,
+            state,
+        })
+    }
+
+    pub fn configure(&self, tombstone_ms: Option<i64>) {
+        self.state.borrow_mut().tombstone_ms = tombstone_ms;
+    }
+
+    pub fn noted(&self) -> PartitionCopy {
+        self.node.world.image().mirrors.partition(self.id)
+    }
+
+    /// Begins what is due.
+    pub fn tick(self: &Rc<Self>, now: Instant, image: &Image) {
+        let (mut state, this) = (self.state.borrow_mut(), Rc::clone(self));
+        let attempt = state.attempt;
+        match state.stage {
+            Stage::Resting if state.retry_at <= now && state.uncommitted_bytes == 0 => {
+                state.stage = Stage::Busy;
+                match self.phase {
+                    CopyPhase::Promoting => self.spawn(attempt, async move { this.seal().await }),
+                    _ => self.spawn(attempt, async move { this.begin().await }),
+                }
+            }
+            Stage::Fetching if !state.is_tidying && state.last.is_none() => {
+                // The source may start within a batch, which has to be here first.
+                let trim = Some(state.source_start)
+                    .filter(|start| state.start < *start && *start <= state.committed);
+                // An older time only makes the next leader more careful.
+                let is_due = |ms: i64| {
+                    state.level_ms - image.mirrors.partition(self.id).level_ms > (ms / 16).max(1000)
+                };
+                let level_ms = state.tombstone_ms.is_some_and(is_due).then_some(state.level_ms);
+                if trim.is_some() || level_ms.is_some() {
+                    state.is_tidying = true;
+                    self.spawn(attempt, async move {
+                        let outcome = this.tidy(trim, level_ms).await;
+                        this.state.borrow_mut().is_tidying = false;
+                        outcome
+                    });
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends the attempt if the source has another leader or topic now. The old leader may be silent.
+    pub fn on_layout(self: &Rc<Self>) {
+        let (layout, state) = (self.source.layout(), self.state.borrow());
+        let has_moved = matches!(state.stage, Stage::Unchecked | Stage::Fetching)
+            && (layout.place(&self.topic, self.id.index).ok() != state.place
+                || layout.topic(&self.topic).map(|topic| topic.id) != Ok(state.source_id));
+        let attempt = state.attempt;
+        drop(state);
+        if has_moved {
+            self.end_attempt(attempt, "the source's leaders keep changing".to_owned().into());
+        }
+    }
+
+    fn spawn(self: &Rc<Self>, attempt: u64, task: impl Future<Output = Result<(), Trouble>> + 'static) {
+        let this = Rc::clone(self);
+        self.node.world.spawn(Box::pin(async move {
+            task.await.unwrap_or_else(|trouble| this.end_attempt(attempt, trouble))
+        }));
+    }
+
+    pub fn end_attempt(self: &Rc<Self>, attempt: u64, trouble: Trouble) {
+        let (mut state, this) = (self.state.borrow_mut(), Rc::clone(self));
+        if state.attempt != attempt {
+            return;
+        }
+        state.attempt += 1;
+        match trouble {
+            Trouble::Passing(why) => {
+                state.retry_at = self.node.world.now() + (TICK * state.failures).min(BACKOFF_MAX);
+                (state.stage, state.problem, state.failures) =
+                    (Stage::Resting, why, state.failures.saturating_add(1));
+                // A lasting problem must not make the node ask the source more often for good.
+                self.source.is_stale.update(|is_stale| is_stale || TICK * state.failures < BACKOFF_MAX);
+            }
+            Trouble::Lasting(why) => {
+                state.stage = Stage::Busy;
+                self.spawn(state.attempt, async move {
+                    this.note(CopyNote::Failed(why.clone())).await?;
+                    tracing::error!(target: LOG, "mirror {}: topic {} has failed, and keeps what it has: {why}", this.source.name, this.topic);
+                    Ok(())
+                });
+            }
+        }
+    }
+
+    async fn note(&self, note: CopyNote) -> Result<()> {
+        self.node.propose(MirrorChange::Note(self.id, self.epoch, note)).await
+    }
+
+    fn refusal(&self, error: PartitionError) -> Trouble {
+        let (topic, index, node) = (&self.topic, self.id.index, self.node.settings.node);
+        match error {
+            PartitionError::BatchTooLarge => Trouble::Lasting(format!(
+                "{topic}/{index} has a batch of more than {} bytes: raise `storage.journal_file_bytes` on all nodes",
+                self.node.settings.batch_bytes_max
+            )),
+            _ => Trouble::Passing(format!("the log of {topic}/{index} on node {node} is not ready: {error}")),
+        }
+    }
+
+    /// Returns the log's offsets as they were before the step, or after a trim its start.
+    async fn step(&self, step: CopyStep) -> Result<Range<Offset>, Trouble> {
+        let op = CopyOp { epoch: self.epoch, deadline: self.node.world.now() + OP_TIMEOUT, step };
+        let outcome = match self.node.world.run(self.id, Op::Copy(Box::new(op))).await {
+            Answer::Appended(outcome) => outcome.map(|done| done.log_start..done.base_offset),
+            Answer::Deleted(outcome) => outcome.map(|start| start..start),
+            other => unreachable!("no step of a copy is answered with {other:?}"),
+        };
+        outcome.map_err(|error| self.refusal(error))
+    }
+
+    async fn begin(&self) -> Result<(), Trouble> {
+        let log = self.step(CopyStep::Confirm(CopyPhase::Copying)).await?;
+        let last = if log.is_empty() { None } else { self.fingerprint(Offset(log.end.0 - 1)).await? };
+        let (layout, image, mut state) =
+            (self.source.layout(), self.node.world.image(), self.state.borrow_mut());
+        (state.start, state.committed, state.next, state.last, state.goal) =
+            (log.start, log.end, log.end, last, None);
+        if layout.brokers.is_empty() {
+            return Err("the source has not answered".to_owned().into());
+        }
+        let (topic, copy) = (layout.topic(&self.topic)?, image.mirrors.topics.get(&self.id.topic));
+        copy.map_or(Ok(()), |copy| history::check_topic(copy, topic)).map_err(Trouble::Lasting)?;
+        (state.place, state.source_id) = (Some(layout.place(&self.topic, self.id.index)?), topic.id);
+        state.level_ms = state.level_ms.max(self.noted().level_ms);
+        state.stage = Stage::Unchecked;
+        Ok(())
+    }
+
+    async fn fingerprint(&self, offset: Offset) -> Result<Option<Fingerprint>, Trouble> {
+        if let Some((_, known)) = self.state.borrow().last_read.filter(|(at, _)| *at == offset) {
+            return Ok(known);
+        }
+        let _turn = self.node.reads[self.id.index.0 as usize % self.node.reads.len()].lock().await;
+        let read = Op::Read {
+            from_follower: false,
+            nearer: Vec::new(),
+            current_epoch: Some(self.epoch),
+            offset,
+            bytes_max: 1,
+            first_batch_whole: true,
+            watch_below_bytes: 0,
+        };
+        let Answer::Read(read) = self.node.world.run(self.id, read).await else {
+            unreachable!("it is a read")
+        };
+        let found =
+            read.map_err(|refused| self.refusal(refused.error))?.records.first().and_then(Fingerprint::of);
+        self.state.borrow_mut().last_read = Some((offset, found));
+        Ok(found)
+    }
+
+    /// Handles this partition's part of a fetch that was sent at `asked_ms`.
+    pub fn on_fetched(
+        self: &Rc<Self>,
+        place: &Place,
+        data: PartitionData,
+        asked_ms: i64,
+    ) -> Result<(), Trouble> {
+        place.check(data.error_code)?;
+        let bounds = Offset::from_wire(data.log_start_offset).zip(Offset::from_wire(data.high_watermark));
+        let (start, end) = bounds
+            .filter(|(start, end)| start <= end)
+            .ok_or_else(|| format!("the source tells no offsets of {place}"))?;
+        let records = data.records.unwrap_or_default();
+        let batches = batches::split(place, records.clone(), end)?;
+        let (mut state, this) = (self.state.borrow_mut(), Rc::clone(self));
+        let (attempt, asked) = (state.attempt, state.fetch_offset());
+        (state.source_start, state.source_end) = (start, Some(end));
+
+        if asked > state.next {
+            // The source has deleted what would come next. Its start may have fallen again since, after a crash.
+            let first =
+                batches.first().map(|first| first.base.min(asked)).or((end == asked).then_some(asked));
+            let Some(floor) = first.filter(|_| start >= asked) else { return Ok(()) };
+            if floor > state.next {
+                state.stage = Stage::Busy;
+                self.spawn(attempt, async move { Ok(this.note(CopyNote::Floor(floor)).await?) });
+                return Ok(());
+            }
+        }
+        let Appends { runs, highest_epoch, thinned_at } =
+            Appends::of(place, &records, &batches, state.next, state.last)?;
+        let is_empty = state.start == state.next;
+        if is_empty {
+            state.level_ms = asked_ms;
+        }
+        if let Some((at, kept_ms)) = thinned_at.zip(state.tombstone_ms).filter(|_| !is_empty)
+            && self.node.world.wall_ms() - state.level_ms > kept_ms
+        {
+            return Err(Trouble::Lasting(format!(
+                "the copy of {place} has been behind for longer than delete.retention.ms, and the source has compacted \
+                 offset {at} meanwhile, so a deleted key might stay: raise that setting at the source"
+            )));
+        }
+        if !batches.is_empty() {
+            (state.last, state.served_at) = (None, self.node.world.now());
+        }
+        state.goal.get_or_insert((asked_ms, end));
+        state.on_committed(Offset::ZERO);
+        let Some(&(_, next)) = runs.last() else { return Ok(()) };
+        let (bytes, level_ms) = (runs.iter().map(|(run, _)| run.len()).sum(), state.level_ms);
+        state.next = next;
+        state.uncommitted_bytes += bytes;
+        self.node.uncommitted_bytes.update(|all| all + bytes);
+        if highest_epoch <= self.noted().source_epoch && !(is_empty && state.tombstone_ms.is_some()) {
+            self.append(attempt, runs);
+            return Ok(());
+        }
+        // The next leader has to know which epoch to ask the source about.
+        state.stage = Stage::Busy;
+        self.spawn(attempt, async move {
+            let noted = this.note(CopyNote::Progress { source_epoch: highest_epoch, level_ms }).await;
+            if noted.is_ok() && this.state.borrow().attempt == attempt {
+                this.state.borrow_mut().stage = Stage::Fetching;
+                this.append(attempt, runs);
+            } else {
+                this.release(bytes);
+            }
+            Ok(noted?)
+        });
+        Ok(())
+    }
+
+    fn append(self: &Rc<Self>, attempt: u64, runs: Vec<(Bytes, Offset)>) {
+        for (run, end) in runs {
+            let (this, bytes) = (Rc::clone(self), run.len());
+            self.spawn(attempt, async move {
+                let outcome = this.step(CopyStep::Append(run)).await;
+                this.release(bytes);
+                outcome?;
+                let mut state = this.state.borrow_mut();
+                state.failures = 0;
+                state.on_committed(end);
+                Ok(())
+            });
+        }
+    }
+
+    fn release(&self, bytes: usize) {
+        self.state.borrow_mut().uncommitted_bytes -= bytes;
+        self.node.uncommitted_bytes.update(|all| all - bytes);
+    }
+
+    async fn tidy(&self, trim: Option<Offset>, level_ms: Option<i64>) -> Result<(), Trouble> {
+        if let Some(before) = trim {
+            let start = self.step(CopyStep::Trim(before)).await?.start;
+            self.state.borrow_mut().start = start;
+        }
+        if let Some(level_ms) = level_ms {
+            self.note(CopyNote::Progress { source_epoch: None, level_ms }).await?;
+        }
+        Ok(())
+    }
+
+    /// Does this partition's part of a promotion. The end is noted before markers follow it.
+    async fn seal(&self) -> Result<(), Trouble> {
+        let log = self.step(CopyStep::Confirm(CopyPhase::Promoting)).await?;
+        self.note(CopyNote::End(log.end)).await?;
+        self.step(CopyStep::Abort).await?;
+        Ok(self.note(CopyNote::Sealed).await?)
+    }
+
+    pub fn problem(&self) -> Option<String> {
+        let state = self.state.borrow();
+        (state.failures > FAILURES_UNTOLD).then(|| state.problem.clone())
+    }
+
+    pub fn figures(&self) -> TopicFigures {
+        let state = self.state.borrow();
+        let (start, end) = (state.source_start.0, state.source_end.unwrap_or_default().0);
+        TopicFigures {
+            partitions: state.source_end.is_some().into(),
+            records: end.saturating_sub(start),
+            lag: end.saturating_sub(start.max(state.committed.0)),
+            lag_ms: (self.node.world.wall_ms() - state.behind_since_ms).try_into().unwrap_or(0),
+            problem: self.problem(),
+        }
+    }
+}
+
+/// Returns how long the source keeps the tombstones of a topic, if that is compacted.
+pub fn tombstone_ms(topic: TopicId, image: &Image) -> Option<i64> {
+    let log = whole_log(image.topic_by_id(topic)?, image, &TopicDefaults::default());
+    log.compact.then_some(log.tombstone_ms)
+}

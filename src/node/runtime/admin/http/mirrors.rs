@@ -1,0 +1,51 @@
+//! The route behind the commands of `highwater mirror` that change something. `GET /cluster/mirrors` has the status.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use highwater_mirror::Order;
+use hyper::body::Incoming;
+use hyper::{Method, Request};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::operations::{read, respond};
+use super::{CONNECTION_TIME_MAX, RouteResponse, cluster, not_allowed};
+use crate::control::membership::change::MembershipChangeError;
+use crate::runtime::admin::page::AdminPage;
+
+pub(super) const ROUTE: &str = "/mirrors";
+const BODY_BYTES_MAX: usize = 256 << 10;
+
+#[derive(Deserialize)]
+struct TimedOrder {
+    order: Order,
+    timeout_ms: u64,
+}
+
+pub(super) async fn change(
+    request: Request<Incoming>,
+    client: SocketAddr,
+    page: &AdminPage,
+) -> RouteResponse {
+    if request.method() != Method::POST {
+        return not_allowed("POST", "only POST is answered here\n");
+    }
+    match cluster::authorize_and_read_body(request, client, BODY_BYTES_MAX).await {
+        Ok(body) => respond(carry_out(page, &body).await),
+        Err(refused) => refused,
+    }
+}
+
+async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipChangeError> {
+    let TimedOrder { order, timeout_ms } = read(body)?;
+    if let Order::Create(_) = order {
+        // Any node may come to lead a copy.
+        for (node, reports) in page.mirror_reports(&page.local.image()).await {
+            reports.map_err(|why| MembershipChangeError::refused(format!("node {node}: {why}")))?;
+        }
+    }
+    let timeout = Duration::from_millis(timeout_ms).min(CONNECTION_TIME_MAX / 2);
+    let progress = page.local.mirrors.carry_out(order, timeout).await;
+    Ok(json!(progress.map_err(MembershipChangeError::refused)?).to_string())
+}

@@ -1,0 +1,26 @@
+//! Gathers the status of the mirrors from all nodes.
+
+use std::collections::BTreeMap;
+
+use highwater_mirror::status::{self, MirrorStatus, NodeReports};
+use highwater_shards::ids::NodeId;
+
+use super::query::PageQuery;
+use super::{AdminPage, off_core};
+use crate::metadata::image::Image;
+
+impl AdminPage {
+    pub async fn mirror_reports(&self, image: &Image) -> BTreeMap<NodeId, NodeReports> {
+        self.ask_all(image, PageQuery::Mirrors).await.decode().0
+    }
+
+    pub async fn mirrors(&self) -> Vec<MirrorStatus> {
+        let image = self.local.image();
+        if image.mirrors.specs.is_empty() {
+            return Vec::new();
+        }
+        let reports = self.mirror_reports(&image).await;
+        off_core(move || image.mirrors.specs.iter().map(|spec| status::of(spec, &image, &reports)).collect())
+            .await
+    }
+}
