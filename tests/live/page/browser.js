@@ -158,6 +158,28 @@ const checks = {
     return `${elements} elements, ${height} pixels`;
   },
 
+  async 'a mirror shows its worst topics first'() {
+    await press('1');
+    await shows(/nodes up/);
+    assert.doesNotMatch(await page.innerText('main'), /Mirror/);
+    const topic = (name, state, more) => ({ name, state, lag: null, lag_seconds: null, reason: null, ...more });
+    const topics = [
+      topic('moved', 'promoted'),
+      ...Array.from({ length: 5000 }, (_, at) => topic(`level-${at}`, 'copying', { lag: 0, lag_seconds: 0 })),
+      topic('slow', 'copying', { lag: 12_345, lag_seconds: 600 }),
+      topic('waiting', 'copying', { reason: 'no leader' }),
+      topic('left', 'stranded', { reason: 'the source has more' }),
+      topic('broken', 'failed', { reason: '<img src=x>' }),
+    ];
+    const mirrors = [{ name: 'old', topics }, { name: 'new', topics: [] }];
+    await page.route(/api\/overview/, async route => route.fulfill({ json: { ...(await (await route.fetch()).json()), mirrors } }));
+    await shows(/Mirror old: 20 of 5,005 topics .* Mirror new: 0 of 0 topics No topic matches yet/);
+    await shows(/^broken failed – – <img src=x> left stranded .* waiting copying – – no leader slow copying 12,345 10 min level-0 /, 'tbody');
+    assert.equal(await page.locator('tbody tr').count(), 20);
+    await look('mirrors');
+    await page.unrouteAll({ behavior: 'wait' });
+  },
+
   async 'a command can be copied, and a move shows its progress'() {
     await press('5');
     await shows(/Balancing only advises.* No partition is moving/);

@@ -84,6 +84,7 @@ const href = ({ view, ...rest }) => `#${view}?${query(rest)}`.replace(/\?$/, '')
 const link = (text, to, isCurrent) => h('a', { href: href(to), 'aria-current': isCurrent ? 'true' : null }, text);
 const topicLink = name => link(name, { view: 'topic', name });
 const partitionName = row => `${row.topic}:${row.partition}`;
+const partitionLink = row => link(partitionName(row), { view: 'topic', name: row.topic });
 const coreName = (node, shard) => h('span.place', `Node ${node}`, h('span.soft', ` core ${shard}`));
 const badge = (tone, text) => h(`span.state.${tone}`, text);
 const empty = text => h('.card.empty', text);
@@ -142,6 +143,7 @@ const byAdmin = by('admin');
 const column = (title, cell, kind = '', key = null) => ({ title, cell, kind, key });
 const numeric = (title, key, format = count, kind = '') => column(title, row => format(key(row)), `.number${kind}`, key);
 const minor = (title, key, format) => numeric(title, key, format, '.minor');
+const named = (title, view) => column(title, ({ name }) => link(name, { view, name }), '.long', row => row.name);
 
 function metered(title, rows, key, format) {
   const most = max(rows, key);
@@ -218,8 +220,22 @@ function trend(name, key, format) {
     h('polygon', { points: `${x(first)},100 ${points} 100,100` }), h('polyline', { points }))];
 }
 
+const COPY_TONES = { failed: 'critical', stranded: 'critical', promoting: 'notice', copying: 'good', skipped: 'idle', promoted: 'idle' };
+
+function mirror({ name, topics }) {
+  const rank = row => Object.keys(COPY_TONES).indexOf(row.state);
+  const rows = topics.toSorted((a, b) => rank(a) - rank(b) || !a.reason - !b.reason || b.lag_seconds - a.lag_seconds).slice(0, 20);
+  return [h('h2', `Mirror ${name}: ${rows.length} of ${plural(topics.length, 'topic')}`), table(rows, [
+    named('Topic', 'topic'),
+    column('State', row => badge(COPY_TONES[row.state], row.state)),
+    numeric('Lag', row => row.lag),
+    numeric('Behind', row => row.lag_seconds, seconds),
+    column('Reason', row => row.reason, '.prose'),
+  ], { isShort: true, none: 'No topic matches yet.' })];
+}
+
 function overview() {
-  const { nodes, problems, topics, partitions } = state.cluster;
+  const { nodes, problems, topics, partitions, mirrors } = state.cluster;
   const urgent = problems.filter(problem => problem.severity !== 'notice').length;
   const up = nodes.filter(node => ['up', 'drained'].includes(node.state)).length;
   const fact = (name, value) => [h('dt', name), h('dd', value)];
@@ -242,6 +258,7 @@ function overview() {
         fact('Stored', bytes(nodeSum('size_bytes')(node))),
         fact('Busiest core', node.figures ? busyMeter(max(coresOf(node), core => core.busy)) : '–'),
         fact('Disk', diskMeter(node)))))),
+    mirrors.map(mirror),
   ];
 }
 
@@ -286,7 +303,7 @@ function topics(data) {
   return [
     heading('Topics', `${plural(data.topics.length, 'topic')}, ${stored} with all replicas.`, filterBox('Filter topics')),
     table(rows, [
-      column('Topic', topic => topicLink(topic.name), '.long', topic => topic.name),
+      named('Topic', 'topic'),
       column('State', topic => health(topic.health, true), '', topic => -sum(Object.values(topic.health), Number)),
       minor('Partitions', topic => topic.partitions),
       minor('Replicas', topic => topic.replication_factor),
@@ -433,7 +450,7 @@ function groups(data) {
   return [
     heading('Consumer groups', 'Lag is the number of records after the committed offsets.', filterBox('Filter groups')),
     table(rows, [
-      column('Group', ({ name }) => link(name, { view: 'group', name }), '.long', group => group.name),
+      named('Group', 'group'),
       column('State', groupState, '', group => group.state),
       column('Topics', someTopics, '.minor'),
       minor('Members', group => group.members),
@@ -484,7 +501,7 @@ function queues(data) {
     heading('Queues', 'Share groups, whose workers take single records. Retried records were delivered before, and are not finished.'),
     serviceProblems(data.queues.filter(({ whole }) => whole.stalled).map(({ name, whole }) => ({ problems: [`${name}, ${whole.problems[0]}`] }))),
     table(data.queues, [
-      column('Group', ({ name }) => link(name, { view: 'queue', name }), '.long', queue => queue.name),
+      named('Group', 'queue'),
       column('State', ({ whole }) => queueState(whole)),
       ...queueColumns(queue => queue.whole),
     ], { none: 'There are no queues. A share consumer makes one when it subscribes.' }),
@@ -498,7 +515,7 @@ function queue(data) {
     heading(found.name, 'All records before Start are finished. Most tried names the record that keeps coming back.'),
     serviceProblems([found.whole]),
     table(found.partitions, [
-      column('Partition', row => `${row.topic}:${row.partition}`, '.long', row => row.partition),
+      column('Partition', partitionName, '.long', row => row.partition),
       minor('Start', row => row.start_offset),
       ...queueColumns(row => row),
       column('Most tried', ({ most_tried: most }) => (most ? `offset ${most.offset}, ${plural(most.deliveries, 'time')}` : '–')),
@@ -512,7 +529,7 @@ function services(data) {
     heading('Services', 'State machines of the program that embeds the engine. Each figure is that of the worst replica.'),
     serviceProblems(data.services),
     table(data.services, [
-      column('Service', ({ name }) => link(name, { view: 'service', name }), '.long', service => service.name),
+      named('Service', 'service'),
       column('State', ({ problems }) => (problems.length ? badge('warning', plural(problems.length, 'problem')) : badge('good', 'running'))),
       minor('Partitions', service => service.partitions),
       minor('Version', service => service.version),
@@ -556,7 +573,7 @@ function service(data) {
 
 function handoffTable(handoffs) {
   return handoffs.length > 0 && [h('h2', 'Latest moves between cores'), table(handoffs, [
-    column('Partition', row => link(partitionName(row), { view: 'topic', name: row.topic }), '.long'),
+    column('Partition', partitionLink, '.long'),
     column('From', row => coreName(row.node, row.from)),
     column('To', row => link(`core ${row.to}`, { view: 'cores', node: row.node, core: row.to })),
     column('When', row => `${seconds(row.ago_ms / 1000)} ago`, '.number'),
@@ -569,7 +586,7 @@ function moves({ moves, total, handoffs, balancer, summary }) {
   const chips = nodes => nodes.map(node => h('span.chip', node));
   const without = (move, others) => move.replicas.filter(node => !others.includes(node));
   const columns = [
-    column('Partition', move => link(partitionName(move), { view: 'topic', name: move.topic }), '.long'),
+    column('Partition', partitionLink, '.long'),
     column('From', move => chips(move.from ?? without(move, move.adding))),
     column('To', move => chips(move.to ?? without(move, move.removing))),
     column('Reason', move => move.reason ?? 'an operator asked', '.prose'),
@@ -609,9 +626,9 @@ function hueOf(topic) {
 
 /** Draws how long a core's turns took. The scale is logarithmic, because the few long ones matter. */
 function turnBars(turns, bounds) {
-  const all = sum(turns, number => number);
+  const all = sum(turns, Number);
   const name = at => (at < bounds.length ? `up to ${micros(bounds[at])}` : `over ${micros(bounds.at(-1))}`);
-  const tail = turns.findIndex((_, at) => sum(turns.slice(at + 1), number => number) <= all / 1000);
+  const tail = turns.findIndex((_, at) => sum(turns.slice(at + 1), Number) <= all / 1000);
   return h('',
     h('.turns', turns.map((number, at) => h(bounds[at] <= 1000 ? 'i' : 'i.long', {
       style: `height: ${(100 * Math.log1p(number)) / Math.log1p(all || 1)}%`, title: `${plural(number, 'turn')} ${name(at)}`,
