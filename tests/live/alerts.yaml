@@ -35,6 +35,12 @@ tests:
       - { series: 'highwater_follower_ack_seconds_bucket{job="c",instance="n",le="+Inf"}', values: 0+9x70 }
       - { series: 'highwater_group_lag_records{job="c",instance="n"}', values: 0x10 20000+1000x60 }
       - { series: 'highwater_queue_stalled_partitions{job="c",instance="n",reason="ledger"}', values: _x11 1x59 }
+      - { series: 'highwater_mirror_topics{job="c",instance="n",mirror="m",state="copying"}', values: 5x70 }
+      - { series: 'highwater_mirror_topics{job="c",instance="n",mirror="m",state="failed"}', values: 0x10 1x60 }
+      - { series: 'highwater_mirror_topics{job="c",instance="n",mirror="m",state="stranded"}', values: 0x10 1x60 }
+      - { series: 'highwater_mirror_has_problem{job="c",instance="n",mirror="m"}', values: 0x10 1x60 }
+      - { series: 'highwater_mirror_lag_seconds{job="c",instance="n",mirror="m",topic="t"}', values: 1x10 60+60x60 }
+      - { series: 'highwater_mirror_lag_seconds{job="c",instance="n",mirror="m",topic="u"}', values: 1x10 60+60x60 }
       - { series: 'highwater_tls_certificate_expiry_seconds{job="c",instance="n"}', values: 9000000x10 86400x60 }
       - { series: 'highwater_tls_certificate_stale{job="c",instance="n"}', values: 0x10 1x60 }
     promql_expr_test:
@@ -66,6 +72,10 @@ tests:
           - { labels: '{alertname="HighwaterSlowFollower"}', value: 1 }
           - { labels: '{alertname="HighwaterGroupFallingBehind"}', value: 1 }
           - { labels: '{alertname="HighwaterQueueStalled"}', value: 1 }
+          - { labels: '{alertname="HighwaterMirrorTopicFailed"}', value: 1 }
+          - { labels: '{alertname="HighwaterMirrorTopicStranded"}', value: 1 }
+          - { labels: '{alertname="HighwaterMirrorWaiting"}', value: 1 }
+          - { labels: '{alertname="HighwaterMirrorLagging"}', value: 1 }
           - { labels: '{alertname="HighwaterCertificateExpiring"}', value: 1 }
           - { labels: '{alertname="HighwaterCertificateNotReloaded"}', value: 1 }
   # A queue's alert waits five minutes, even if the reason changes, and names the reason.

@@ -106,6 +106,9 @@ class Deploy(unittest.TestCase):
         # It has this one only while uploads are stuck.
         self.assertIn('"bucket_disk_full_in_seconds"', (TUNING.parent / "src/node/runtime/admin/metrics/bucket.rs").read_text())
         known.add("highwater_bucket_disk_full_in_seconds")
+        # It has these only while a mirror exists.
+        of_mirrors = (TUNING.parent / "src/node/runtime/admin/metrics/mirrors.rs").read_text()
+        known |= {f"highwater_{name}" for name in re.findall(r'"(?:highwater_)?(mirror_\w+)"', of_mirrors)}
         for file in (TUNING / "monitoring").iterdir():
             used = {name.removesuffix("_bucket") for name in re.findall(r"(?:highwater|process)_\w+", file.read_text())}
             self.assertEqual(used - known, set(), file)

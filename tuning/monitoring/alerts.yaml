@@ -171,6 +171,32 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} gets none of its due records from {{ $labels.topic }}. Reason: {{ $labels.reason }}."
           description: "`highwater group describe {{ $labels.group }}` names the partitions, and what each waits for."
+      - alert: HighwaterMirrorTopicFailed
+        expr: max by (job, mirror) (highwater_mirror_topics{state="failed"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} topics of mirror {{ $labels.mirror }} have failed and are no longer copied."
+          description: "`highwater mirror status {{ $labels.mirror }}` says why, and how to keep a copy or begin it anew."
+      - alert: HighwaterMirrorTopicStranded
+        expr: max by (job, mirror) (highwater_mirror_topics{state="stranded"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The source of mirror {{ $labels.mirror }} has records that {{ $value }} promoted topics lack."
+          description: "`highwater mirror status {{ $labels.mirror }}` names them. Move their last producers, and copy the records. This alert lasts until the mirror is deleted."
+      - alert: HighwaterMirrorWaiting
+        expr: max by (job, mirror) (highwater_mirror_has_problem) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} cannot reach its source, or cannot follow its topics or groups."
+          description: "`highwater mirror status {{ $labels.mirror }}` names the cause."
+      - alert: HighwaterMirrorLagging
+        expr: max by (job, mirror) (highwater_mirror_lag_seconds) > 60
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} behind its source."
+          description: "This is expected during a first copy. `highwater mirror status {{ $labels.mirror }}` shows each topic's lag, and the throttle."
       - alert: HighwaterCertificateExpiring
         expr: highwater_tls_certificate_expiry_seconds < 7 * 86400
         for: 10m
