@@ -43,6 +43,7 @@ TLS = {"tls": {"enabled": True, "existingSecret": "highwater-tls"}}
 NODE_PORTS = {"outside": {"enabled": True, "type": "NodePort", "host": "192.0.2.1", "allowAnonymous": True}}
 # The manual's examples together switch on zones, TLS, logins, load balancers and monitoring.
 FULL = yaml.safe_load("".join(re.findall(r"(?s)```yaml values\n(.*?)```", MANUAL)))
+MIRROR = yaml.safe_load(re.search(r"(?s)```yaml mirror\n(.*?)```", MANUAL)[1])
 OTHERS = yaml.safe_load("""
 nodes: 5
 image: {tag: "7", pullSecrets: [registry]}
@@ -99,7 +100,7 @@ class Rendered(unittest.TestCase):
     maxDiff = None
 
     def test_the_chart_passes_lint_and_fits_the_schemas_of_kubernetes(self):
-        for values, version in ({}, "1.28"), (OTHERS, "1.28"), (FULL, "1.37"):
+        for values, version in ({}, "1.28"), (OTHERS, "1.28"), (FULL | MIRROR, "1.37"):
             run("helm", "lint", "--strict", CHART, f"--kube-version={version}.0", IMAGE, "-f", "-", input=json.dumps(values))
             for (kind, _), resource in render(values, release="orders").items():
                 if kind not in ("Certificate", "PodMonitor", "PrometheusRule"):
@@ -122,6 +123,7 @@ class Rendered(unittest.TestCase):
             "spread.hosts=0": "spread.hosts",
             "spread.zones=3": "needs zones.enabled",
             "resources.requests.memory=8Gi,resources.limits.memory=6000M": "cannot be 6000M",
+            "mirror.sources_dir=/sources": "sources_dir",
             "pod=null": "`pod:` has no keys",
             "tls.enabled=true": "one source",
             "tls.enabled=true,tls.existingSecret=a,tls.issuerRef.name=b": "one source",
@@ -148,6 +150,7 @@ class Rendered(unittest.TestCase):
         for text in (
             "config: {cluster: {topic_defaults: }, kafka: , security: , admin: , log: }",
             "config: {kafka: {listeners: {PLAINTEXT: }}}",
+            "mirror:",
             "{config: , nodeIds: , spread: , zones: , tls: , logins: , outside: , monitoring: , ioUring: , pod: {labels: , nodeSelector: }}",
         ):
             self.assertEqual(rendered(text), usual, text)
@@ -184,6 +187,15 @@ class Rendered(unittest.TestCase):
         mounted = {it["secret"]["secretName"] for it in pod_template(resources)["spec"]["volumes"] if "secret" in it}
         self.assertEqual(mounted, {"own", certificate["secretName"]})
         self.assertEqual(certificate["ipAddresses"], ["192.0.2.1"])
+
+    def test_the_sources_of_mirrors_are_mounted_whole_where_the_nodes_look(self):
+        resources = render(MIRROR, "config.mirror.memory_bytes=8MiB")
+        folder = yaml.safe_load(resources["ConfigMap", "highwater"]["data"]["highwater-2.yaml"])["mirror"]["sources_dir"]
+        pod = pod_template(resources)["spec"]
+        # The kubelet would update no file under `subPath`, and add none to `items`.
+        self.assertIn({"name": "sources", "mountPath": folder, "readOnly": True}, pod["containers"][0]["volumeMounts"])
+        secret = {"secretName": "highwater-sources", "defaultMode": 0o440, "optional": True}
+        self.assertIn({"name": "sources", "secret": secret}, pod["volumes"])
 
     def test_the_alerts_and_the_dashboard_arrive_unchanged(self):
         # The chart has copies of these files, because not every tool keeps links.

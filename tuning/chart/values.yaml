@@ -74,6 +74,10 @@ outside:
   # Allows this listener without logins: whoever reaches it may read, write and delete everything.
   allowAnonymous: false
 
+mirror:
+  # A Secret with NAME.yaml for the source of each mirror NAME, and the files that these name.
+  existingSecret: ""
+
 monitoring:
   # A PodMonitor for the Prometheus Operator.
   podMonitor: false

@@ -111,6 +111,10 @@ admin:
   # With TLS, `auto` asks for a login, which nobody has.
   access: open
   {{- end }}
+{{- if $values.mirror.existingSecret }}
+mirror:
+  sources_dir: /etc/highwater-sources
+{{- end }}
 log:
   format: json
 {{- end }}

@@ -106,6 +106,9 @@ spec:
         {{- if .Values.logins.enabled }}
         - { name: logins, mountPath: /etc/highwater-logins, readOnly: true }
         {{- end }}
+        {{- if .Values.mirror.existingSecret }}
+        - { name: sources, mountPath: /etc/highwater-sources, readOnly: true }
+        {{- end }}
         {{- range .Values.pod.volumeMounts }}
         - {{ toJson . }}
         {{- end }}
@@ -117,6 +120,10 @@ spec:
     {{- end }}
     {{- if .Values.logins.enabled }}
     - { name: logins, secret: { secretName: {{ include "highwater.loginsSecret" . }}, defaultMode: {{ $secretMode }} } }
+    {{- end }}
+    {{- with .Values.mirror.existingSecret }}
+    # A node must start even if the Secret was deleted after a move.
+    - { name: sources, secret: { secretName: {{ quote . }}, defaultMode: {{ $secretMode }}, optional: true } }
     {{- end }}
     {{- range .Values.pod.volumes }}
     - {{ toJson . }}

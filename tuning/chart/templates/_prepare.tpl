@@ -4,7 +4,7 @@ what Kubernetes has of an earlier install. `helm template` sees nothing there, s
 */}}
 {{- define "highwater.prepare" -}}
 {{- if not .Found }}
-  {{- range list "nodeIds" "spread" "zones" "clusterSecret" "tls" "logins" "outside" "monitoring" "ioUring" "config" }}
+  {{- range list "nodeIds" "spread" "zones" "clusterSecret" "tls" "logins" "outside" "mirror" "monitoring" "ioUring" "config" }}
     {{- $_ := get $.Values . | default dict | set $.Values . }}
   {{- end }}
   {{- range list "image" "pod" }}
