@@ -37,6 +37,7 @@
 //! | log entries with `RaiseVeto` or `UpholdVeto`, from feature level 10 on | 2 | 34bbfa5 |
 //! | log entries with `Balance` or `Place`, from feature level 11 on | 2 | 8a01679 |
 //! | log entries with `Declare`, `PassLead` or `FenceInOutage`, from feature level 13 on | 2 | 3c59d99 |
+//! | log entries with `Mirror`, and groups' offsets with a mirror's leader epoch, from feature level 14 on | 2 | 7d5373b |
 //! | metadata snapshot | 3 | 4281d30 |
 //! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //! | snapshot with the key-value store, from feature level 4 on | 5 | 9c36dd8 |
@@ -47,6 +48,7 @@
 //! | snapshot with vetoes, from feature level 10 on | 10 | 34bbfa5 |
 //! | snapshot with pins and the planner's moves, from feature level 11 on | 11 | 8a01679 |
 //! | snapshot with declarations and preferred elections, from feature level 13 on | 12 | 3c59d99 |
+//! | snapshot with mirrors, from feature level 14 on | 13 | 7d5373b |
 //!
 //! Feature level 5 adds listeners, users, ACLs, quotas and node draining. Its rows give a range of Git commits, because
 //! these features were added one by one.
