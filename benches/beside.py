@@ -6,6 +6,7 @@
     benches/beside.py aeron                 a replicated service beside Aeron Cluster; needs Maven and Java 17
     benches/beside.py queues                a share group beside Kafka; needs Maven, Java 17 and Go
     benches/beside.py mqtt                  the broker of examples/mqtt beside Mosquitto, which must be installed
+    benches/beside.py mirror                a mirror beside MirrorMaker 2; needs Maven and Java 17
     benches/beside.py epoll                 both back ends beside Kafka; needs Maven and Java 17
     benches/beside.py path/to/highwater     many short loads beside another build
     benches/beside.py plain                 TLS for clients (one node) and between nodes (three) beside none; needs openssl
@@ -29,7 +30,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from comparison import aeron, backends, mqtt, queues, table
+from comparison import aeron, backends, mirror, mqtt, queues, table
 from comparison.brokers import Brokers, Highwater, fetch_kafka
 from comparison.loads import BESIDE_HIGHWATER, BESIDE_PLAIN, Load
 from comparison.page import omb, run, text
@@ -69,7 +70,7 @@ def rate(word: str) -> int:
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("other", help="`kafka`, `aeron`, `queues`, `mqtt`, `epoll`, `alone`, `plain`, or the path of another highwater binary")
+    add("other", help="`kafka`, `aeron`, `queues`, `mqtt`, `mirror`, `epoll`, `alone`, `plain`, or the path of another highwater binary")
     add("--node", type=Path, default=BUILT / "highwater")
     add("--bench", type=Path, default=BUILT / "highwater-bench")
     add("--ledger", type=Path, default=BUILT / "examples/ledger", help="the service for `aeron` and the section `calls`")
@@ -113,7 +114,7 @@ def parse() -> argparse.Namespace:
         if not options.mqtt.is_file():
             parser.error(f"{options.mqtt} is missing: cargo build --profile dist --bin highwater-mqtt")
         return options
-    others = [] if options.other in ("kafka", "aeron", "queues", "epoll", "alone", "plain") else [Path(options.other)]
+    others = [] if options.other in ("kafka", "aeron", "queues", "mirror", "epoll", "alone", "plain") else [Path(options.other)]
     others += [options.baseline] if options.baseline else []
     clients = {"aeron": [options.ledger], "queues": []}.get(options.other, [options.bench])
     for program in (options.node, *clients, *others):
@@ -228,7 +229,7 @@ def main() -> int:
     if options.other == "aeron":
         aeron.compare(options.node.resolve(), options.ledger.resolve(), options.dir.resolve(), options.runs)
         return 0
-    if options.runs and options.other in ("kafka", "queues", "epoll"):
+    if options.runs and options.other in ("kafka", "queues", "mirror", "epoll"):
         try:
             fetch_kafka(TARGET)
         except (OSError, subprocess.CalledProcessError) as error:
@@ -251,6 +252,9 @@ def main() -> int:
             return 0
         if options.other == "mqtt":
             mqtt.compare(setting, options.mqtt.resolve(), TARGET, options.only)
+            return 0
+        if options.other == "mirror":
+            mirror.compare(setting, TARGET)
             return 0
         if options.other == "epoll":
             return int(not backends.compare(setting, backends.contenders(setting, fetch_kafka(TARGET)), loads))
