@@ -103,18 +103,19 @@ fn a_floor_begins_a_leader_epoch_and_fences_the_notes_of_the_last() {
 
 #[test]
 fn mirrors_keep_their_bytes() {
-    let (mut world, topic) = (World::mirroring(), HELD.topic.0 as u8);
-    let (spec, copy) = ([1, b'm', 1, 1, b'*', 0, 1, 5, 1, b'c', 0], [topic, 1, 1, b'm', 3, 9, 0]);
+    // The topic's id is 244, 3.
+    let mut world = World::mirroring();
+    let (spec, copy) = ([1, b'm', 1, 1, b'*', 0, 1, 5, 1, b'c', 0], [244, 3, 1, 1, b'm', 3, 9, 0]);
     let note = MirrorChange::Note(
         HELD,
         FIRST,
         CopyNote::Progress { source_epoch: Some(LeaderEpoch(2)), level_ms: 3 },
     );
     let commands = [define(), adopt(), note.clone(), promote(true)].map(Command::Mirror).into();
-    let rest = [37, 3, topic, 0, 9, 0, 1, 2, 6, 37, 5, 1, topic, 1];
+    let rest = [37, 3, 244, 3, 0, 9, 0, 1, 2, 6, 37, 5, 1, 244, 3, 1];
     assert_eq!(Entry { commands }.encode()[16..], [&[4, 37, 0][..], &spec, &[37, 2], &copy, &rest].concat());
     assert!(world.takes(note) && world.takes(MirrorChange::NextOffsetsRound));
     let stored = snapshot::encode(&world.0);
-    assert!(stored.ends_with(&[&[1][..], &spec, &[1], &copy, &[1, topic, 0, 1, 2, 6, 0, 0, 0, 1]].concat()));
+    assert!(stored.ends_with(&[&[1][..], &spec, &[1], &copy, &[1, 244, 3, 0, 1, 2, 6, 0, 0, 0, 1]].concat()));
     assert_eq!(snapshot::decode(&stored).unwrap(), world.0);
 }
