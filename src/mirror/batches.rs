@@ -5,7 +5,7 @@ use highwater_shards::batch::{self, BatchError, BatchHeader, FILLER_OFFSETS_MAX,
 use highwater_shards::ids::{LeaderEpoch, Offset};
 use highwater_shards::transaction::marker::TxnMarker;
 
-use crate::follower::Trouble;
+use crate::Trouble;
 use crate::history::Fingerprint;
 use crate::offsets::Place;
 
@@ -25,7 +25,11 @@ pub struct Batch {
 }
 
 /// Cuts an answer into batches. The last one may be incomplete, and is left out.
-pub fn split(place: &Place, mut records: Bytes, high_watermark: Offset) -> Result<Vec<Batch>, Trouble> {
+pub(crate) fn split(
+    place: &Place,
+    mut records: Bytes,
+    high_watermark: Offset,
+) -> Result<Vec<Batch>, Trouble> {
     let garbage = |what: &str| Trouble::Passing(format!("the source sends a batch of {place} that {what}"));
     let mut batches: Vec<Batch> = Vec::new();
     while let Some(&[.., a, b, c, d]) = records.first_chunk::<PREFIX_BYTES>()
@@ -69,7 +73,7 @@ pub struct Appends {
 
 impl Appends {
     /// `batches` are those of `records`. The copy ends at `next`, with the batch `last` if that is to be compared.
-    pub fn of(
+    pub(crate) fn of(
         place: &Place,
         records: &Bytes,
         batches: &[Batch],

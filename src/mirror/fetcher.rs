@@ -1,19 +1,20 @@
 //! Fetches from one broker of a source, for all partitions that it leads there and this node leads here.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
-use highwater_shards::ids::TopicId;
+use highwater_shards::ids::{PartitionId, TopicId};
 
-use crate::follower::{Follower, Stage, Trouble};
+use crate::codes::check;
+use crate::follower::{Follower, Stage};
 use crate::history::{check_epoch_end, epoch_to_ask};
-use crate::mirror::Mirror;
 use crate::offsets::{Bound, Place, bounds, epoch_ends};
-use crate::source::check;
-use crate::{Peer, ROOM_POLL, TICK, World};
+use crate::throttle::Throttle;
+use crate::{Node, Peer, ROOM_POLL, TICK, Trouble, World};
 
 /// A partition that is ready meanwhile waits for the next fetch.
 const WAIT_MAX: Duration = Duration::from_millis(200);
@@ -36,12 +37,17 @@ impl<W: World> Member<W> {
 }
 
 /// Returns when the broker leads none of these partitions any more.
-pub async fn run<W: World>(mirror: &Mirror<W>, broker: &Peer) {
-    let (node, half) = (&mirror.node, mirror.node.settings.memory_bytes / 2);
+pub async fn run<W: World>(
+    node: &Node<W>,
+    followers: &RefCell<BTreeMap<PartitionId, Rc<Follower<W>>>>,
+    throttle: &Throttle,
+    broker: &Peer,
+) {
+    let half = node.settings.memory_bytes / 2;
     loop {
-        let bytes_max = mirror.throttle.limit((half / node.fetchers.get()).min(FETCH_BYTES_MAX));
+        let bytes_max = throttle.limit((half / node.fetchers.get()).min(FETCH_BYTES_MAX));
         let (mut unchecked, mut ready, mut wait) = (Vec::new(), Vec::new(), WAIT_MAX);
-        for follower in mirror.followers.borrow().values() {
+        for follower in followers.borrow().values() {
             let state = follower.state.borrow();
             let Some(place) = state.place.as_ref().filter(|place| place.leader == *broker) else { continue };
             let member =
@@ -62,8 +68,8 @@ pub async fn run<W: World>(mirror: &Mirror<W>, broker: &Peer) {
         }
         if !ready.is_empty() {
             let bytes = fetch(&node.world, ready, bytes_max, wait).await;
-            mirror.throttle.charge(node.world.now(), bytes);
-            while mirror.throttle.is_spent(node.world.now()) {
+            throttle.charge(node.world.now(), bytes);
+            while throttle.is_spent(node.world.now()) {
                 node.world.sleep(TICK).await;
             }
         } else if wait == WAIT_MAX {

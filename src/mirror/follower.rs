@@ -24,26 +24,12 @@ use crate::history::{self, Fingerprint};
 use crate::offsets::Place;
 use crate::source::Source;
 use crate::status::TopicFigures;
-use crate::{LOG, Node, Result, TICK, World};
+use crate::{LOG, Node, Result, TICK, Trouble, World};
 
 const OP_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// A change of leaders ends a few attempts, and is no problem.
 const FAILURES_UNTOLD: u32 = 3;
-
-/// Why an attempt ends.
-#[derive(Debug)]
-pub enum Trouble {
-    Passing(String),
-    /// The copy cannot stay equal, so the topic fails.
-    Lasting(String),
-}
-
-impl From<String> for Trouble {
-    fn from(why: String) -> Self {
-        Self::Passing(why)
-    }
-}
 
 #[derive(Clone, Copy, PartialEq, Default)]
 pub enum Stage {
@@ -206,7 +192,7 @@ impl<W: World> Follower<W> {
         }));
     }
 
-    pub fn end_attempt(self: &Rc<Self>, attempt: u64, trouble: Trouble) {
+    pub(crate) fn end_attempt(self: &Rc<Self>, attempt: u64, trouble: Trouble) {
         let (mut state, this) = (self.state.borrow_mut(), Rc::clone(self));
         if state.attempt != attempt {
             return;
@@ -299,7 +285,7 @@ impl<W: World> Follower<W> {
     }
 
     /// Handles this partition's part of a fetch that was sent at `asked_ms`.
-    pub fn on_fetched(
+    pub(crate) fn on_fetched(
         self: &Rc<Self>,
         place: &Place,
         data: PartitionData,

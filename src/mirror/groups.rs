@@ -16,9 +16,10 @@ use highwater_metadata::slots::{OFFSETS_TOPIC, new_internal_topic};
 use highwater_metadata::topic_config::shorten;
 use highwater_shards::ids::Offset;
 
+use crate::codes::check;
 use crate::names::{is_chosen, matches};
 use crate::offsets::{Bound, Place, bounds, indexes};
-use crate::source::{Layout, check};
+use crate::source::Layout;
 use crate::topics::{TopicFilter, following};
 use crate::{Node, Peer, Result, World};
 

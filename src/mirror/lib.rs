@@ -13,6 +13,7 @@
 #![allow(missing_docs)]
 
 mod batches;
+mod codes;
 mod commands;
 mod fetcher;
 mod follower;
@@ -23,6 +24,7 @@ mod names;
 mod offsets;
 mod source;
 pub mod status;
+mod throttle;
 mod topics;
 
 use std::cell::{Cell, RefCell};
@@ -56,6 +58,20 @@ const LOG: &str = "highwater::mirror";
 
 /// The error is for an operator, and never holds a secret.
 pub type Result<T, E = String> = std::result::Result<T, E>;
+
+/// Why a follower's attempt ends.
+#[derive(Debug)]
+enum Trouble {
+    Passing(String),
+    /// The copy cannot stay equal, so the topic fails.
+    Lasting(String),
+}
+
+impl From<String> for Trouble {
+    fn from(why: String) -> Self {
+        Self::Passing(why)
+    }
+}
 
 /// Whom a Kafka request is for.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

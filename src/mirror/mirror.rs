@@ -17,38 +17,10 @@ use crate::groups::{self, Care};
 use crate::offsets::indexes;
 use crate::source::Source;
 use crate::status::{NodeReport, TopicFigures};
-use crate::{LOG, Node, Peer, Result, TICK, World, fetcher, topics};
+use crate::throttle::Throttle;
+use crate::{LOG, Node, Peer, Result, World, fetcher, topics};
 
 const LOG_EVERY: Duration = Duration::from_secs(30);
-
-/// This node's share of a mirror's limit.
-#[derive(Default)]
-pub struct Throttle {
-    bytes_per_second: Cell<Option<u64>>,
-    paid_at: Cell<Instant>,
-}
-
-impl Throttle {
-    pub fn limit(&self, fetch_bytes: usize) -> usize {
-        self.bytes_per_second.get().map_or(fetch_bytes, |rate| fetch_bytes.min(rate as usize / 8)).max(1)
-    }
-
-    fn set(&self, bytes_per_second: Option<u64>) {
-        if self.bytes_per_second.replace(bytes_per_second) != bytes_per_second {
-            self.paid_at.take();
-        }
-    }
-
-    pub fn charge(&self, now: Instant, bytes: usize) {
-        let seconds = self.bytes_per_second.get().map_or(0.0, |rate| bytes as f64 / rate.max(1) as f64);
-        self.paid_at.set(self.paid_at.get().max(now) + Duration::from_secs_f64(seconds));
-    }
-
-    /// The next fetch runs while the rest is paid, so that its time does not lower the rate.
-    pub fn is_spent(&self, now: Instant) -> bool {
-        self.paid_at.get() > now + 3 * TICK
-    }
-}
 
 /// The periodic jobs, which do not wait for each other.
 #[derive(Clone, Copy, PartialEq)]
@@ -59,10 +31,10 @@ enum Job {
 }
 
 pub struct Mirror<W> {
-    pub node: Rc<Node<W>>,
+    node: Rc<Node<W>>,
     pub source: Rc<Source>,
-    pub followers: RefCell<BTreeMap<PartitionId, Rc<Follower<W>>>>,
-    pub throttle: Throttle,
+    followers: RefCell<BTreeMap<PartitionId, Rc<Follower<W>>>>,
+    throttle: Throttle,
     fetchers: RefCell<Vec<Peer>>,
     /// The metadata that `followers` follow.
     revision: Cell<Revision>,
@@ -156,7 +128,7 @@ impl<W: World> Mirror<W> {
         self.fetchers.borrow_mut().push(broker.clone());
         self.node.fetchers.update(|count| count + 1);
         self.node.world.spawn(Box::pin(async move {
-            fetcher::run(&this, &broker).await;
+            fetcher::run(&this.node, &this.followers, &this.throttle, &broker).await;
             this.fetchers.borrow_mut().retain(|other| *other != broker);
             this.node.fetchers.update(|count| count - 1);
         }));

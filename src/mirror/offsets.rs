@@ -13,7 +13,7 @@ use highwater_metadata::image::Topic;
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex};
 use highwater_shards::mail::EpochEnd;
 
-use crate::source::check;
+use crate::codes::check;
 use crate::{Peer, Result, World};
 
 /// A partition and its leader.

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use highwater_kafka::errors::ErrorCode;
 use highwater_kafka::messages::metadata::{MetadataRequest, MetadataResponse};
 use highwater_metadata::topic_config::shorten;
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex, TopicId};
 
+use crate::codes::check;
 use crate::offsets::Place;
 use crate::{Peer, Result, World};
 
@@ -151,17 +151,4 @@ impl Source {
             .and_then(|answer| Layout::of(&self.name, peer, answer))
             .inspect_err(|_| self.failures.set(failures + 1))
     }
-}
-
-/// Puts an error code into words.
-pub fn check(code: i16) -> Result<()> {
-    Err(match ErrorCode::ALL.iter().find(|known| known.wire() == code) {
-        Some(ErrorCode::None) => return Ok(()),
-        Some(ErrorCode::TopicAuthorizationFailed) => {
-            "its user needs the rights Read and DescribeConfigs on the topic".into()
-        }
-        Some(ErrorCode::GroupAuthorizationFailed) => "its user needs the right Describe on the group".into(),
-        Some(known) => format!("{} (error {code})", known.name()),
-        None => format!("error {code}"),
-    })
 }

@@ -14,10 +14,11 @@ use highwater_metadata::request::{
 use highwater_metadata::topic_config::{SEGMENT_BYTES_MIN, normalize, shorten};
 use highwater_shards::ids::LeaderEpoch;
 
+use crate::codes::check;
 use crate::history::is_same_topic;
 use crate::names::is_chosen;
 use crate::offsets::{Bound, bounds, indexes};
-use crate::source::{Layout, SourceTopic, check};
+use crate::source::{Layout, SourceTopic};
 use crate::{LOG, Node, Result, World};
 
 /// How far a copy's leader epochs lie above its source's. A consumer hangs if it brings an epoch above the leader's.
