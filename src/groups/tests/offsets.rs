@@ -238,7 +238,7 @@ fn g28_a_deleted_group_does_not_come_back_with_a_takeover() {
 }
 
 #[test]
-fn a_mirrors_offset_is_taken_unless_members_consume_its_topic() {
+fn a_mirrors_offset_is_taken_unless_members_consume_its_topic_or_a_later_round_was_first() {
     use highwater_metadata::mirrors::{CopyState, TopicCopy};
 
     for (topic, wanted) in [("orders", None), ("others", Some(5))] {
@@ -256,15 +256,20 @@ fn a_mirrors_offset_is_taken_unless_members_consume_its_topic() {
         world.pass(3);
         let one = world.joined(join).unwrap().unwrap();
         world.sync(&one, &[]);
-        let copied =
-            Committed { offset: 5, leader_epoch: world.image.mirrors.offsets_epoch(), metadata: "m".into() };
-        let topics = vec![("orders".to_owned(), vec![(0, copied)])];
-        let ask = world.ask(GroupRequest::CommitOffsets(CommitOffsets {
-            caller: caller(-1, ""),
-            topics,
-            ..Default::default()
-        }));
-        assert_eq!(world.reply(ask), Some(GroupReply::CommitOffsets(Ok(()))));
-        assert_eq!(world.committed(), Ok(wanted));
+        for (round, offset) in [(1, 5), (0, 2)] {
+            let copied = Committed {
+                offset,
+                leader_epoch: world.image.mirrors.offsets_epoch() + round,
+                metadata: "m".into(),
+            };
+            let topics = vec![("orders".to_owned(), vec![(0, copied)])];
+            let ask = world.ask(GroupRequest::CommitOffsets(CommitOffsets {
+                caller: caller(-1, ""),
+                topics,
+                ..Default::default()
+            }));
+            assert_eq!(world.reply(ask), Some(GroupReply::CommitOffsets(Ok(()))));
+            assert_eq!(world.committed(), Ok(wanted));
+        }
     }
 }
