@@ -10,7 +10,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::layout::ChunkExtent;
-use super::scan::ChunkScan;
+use super::scan::scan_extent;
 use crate::log::disk::SegmentName;
 use crate::log::reader::WindowContent;
 use crate::log::segment::format::{FRAME_HEADER_BYTES, Seed, put_frame_header};
@@ -76,17 +76,13 @@ pub(super) fn pick(
     runs: &[Bytes],
     wanted: Range<u64>,
 ) -> Option<ExtentBatches> {
-    let mut scan = ChunkScan::new(name);
-    (scan.position, scan.next) = (extent.in_file.start, extent.offsets.start);
     let (mut position, mut is_at_frame, mut batches) = (extent.in_view.start, false, Vec::new());
-    for run in runs {
-        scan.scan_checking(Some(name.partition), run.clone(), |_, _, batch| {
-            let begins_at = position;
-            position += (FRAME_HEADER_BYTES + batch.len()) as u64;
-            is_at_frame |= begins_at == wanted.start;
-            batches.extend(wanted.contains(&begins_at).then_some(batch));
-        });
-    }
+    scan_extent(name, extent, runs, |batch| {
+        let begins_at = position;
+        position += (FRAME_HEADER_BYTES + batch.len()) as u64;
+        is_at_frame |= begins_at == wanted.start;
+        batches.extend(wanted.contains(&begins_at).then_some(batch));
+    });
     if position != extent.in_view.end || !is_at_frame {
         return None;
     }

@@ -16,6 +16,7 @@ mod scan;
 mod views;
 
 pub use layout::Layout;
+pub(super) use layout::{LayoutBuilder, are_runs_long};
 pub use scan::{ChunkScan, ChunkScanStop};
 pub(super) use views::{AdoptedReadStep, AdoptedReads};
 

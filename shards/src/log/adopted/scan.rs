@@ -5,11 +5,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::layout::READ_BYTES_MAX;
+use super::layout::{ChunkExtent, READ_BYTES_MAX};
 use crate::batch::BatchHeader;
-use crate::ids::{Offset, PartitionId};
+use crate::ids::Offset;
 use crate::log::disk::{SECTOR, SegmentName};
-use crate::log::journal::chunk::{ChunkEntryBody, ChunkHeader, salvage_entries_of};
+use crate::log::journal::chunk::{ChunkEntryBody, ChunkHeader, EntryPlace, read_entry, salvage_entries_of};
 
 /// A cursor over one partition's batches in a write-ahead log file. The cursor moves chunk by chunk. A *chunk* is the
 /// data of one disk write.
@@ -43,17 +43,16 @@ impl ChunkScan {
     pub fn scan(
         &mut self,
         window: Bytes,
-        found: impl FnMut(Range<u64>, &BatchHeader, Bytes),
+        mut found: impl FnMut(Range<u64>, &BatchHeader, Bytes),
     ) -> ChunkScanStop {
-        self.scan_checking(None, window, found)
+        self.scan_entries(window, |chunk, _, header, batch| found(chunk, header, batch))
     }
 
-    /// Like [`Self::scan`]. If `only` names the segment's partition, the records of other partitions are not checked.
-    pub(super) fn scan_checking(
+    /// Like [`Self::scan`], and also says where each batch's entry lies in its chunk.
+    pub(super) fn scan_entries(
         &mut self,
-        only: Option<PartitionId>,
         mut window: Bytes,
-        mut found: impl FnMut(Range<u64>, &BatchHeader, Bytes),
+        mut found: impl FnMut(Range<u64>, EntryPlace, &BatchHeader, Bytes),
     ) -> ChunkScanStop {
         let mut entries = Vec::new();
         while window.len() >= SECTOR {
@@ -64,7 +63,7 @@ impl ChunkScan {
                 return ChunkScanStop::Needs(header.len());
             }
             let chunk = window.split_to(header.len());
-            if !salvage_entries_of(only, &header, &chunk, &mut entries)
+            if !salvage_entries_of(Some(self.name.partition), &header, &chunk, &mut entries)
                 || entries.iter().any(|entry| entry.body == ChunkEntryBody::Damaged)
             {
                 return ChunkScanStop::NoChunk;
@@ -75,7 +74,7 @@ impl ChunkScan {
                     && header.base() == Some(self.next)
                 {
                     self.next = self.next.plus(header.offsets());
-                    found(place.clone(), &header, chunk.slice(at..at + header.len as usize));
+                    found(place.clone(), entry.place, &header, chunk.slice(at..at + header.len as usize));
                 }
             }
             self.position = place.end;
@@ -87,5 +86,34 @@ impl ChunkScan {
         header.position == self.position
             && header.len() as u64 <= READ_BYTES_MAX
             && super::generation(header.journal, header.incarnation, header.file) == self.name.generation
+    }
+}
+
+/// Checks an extent, whose bytes are `parts`, and calls `found` for each batch of the segment up to the first damage.
+/// Only an extent of whole chunks may come in several parts.
+pub(super) fn scan_extent(
+    name: SegmentName,
+    extent: &ChunkExtent,
+    parts: &[Bytes],
+    mut found: impl FnMut(Bytes),
+) {
+    let mut next = extent.offsets.start;
+    let (Some(mut crc), [run]) = (extent.crc_before, parts) else {
+        let mut scan = ChunkScan { name, position: extent.in_file.start, next };
+        for part in parts {
+            scan.scan(part.clone(), |_, _, batch| found(batch));
+        }
+        return;
+    };
+    let mut position = 0;
+    while let Some((entry, len)) = read_entry(&run[position..], position, &mut crc, Some(name.partition)) {
+        position += len;
+        if let ChunkEntryBody::Batch { header, at } = entry.body
+            && entry.partition == name.partition
+            && header.base() == Some(next)
+        {
+            next = next.plus(header.offsets());
+            found(run.slice(at..position));
+        }
     }
 }

@@ -18,18 +18,20 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::chunks::{self, ChunkCache, ExtentBatches};
-use super::layout::{ChunkExtent, Layout};
-use super::scan::{ChunkScan, ChunkScanStop};
+use super::layout::{ChunkExtent, Layout, LayoutBuilder};
+use super::scan::{ChunkScan, ChunkScanStop, scan_extent};
 use crate::batch;
 use crate::ids::Map;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, OpNo, SegmentName};
 use crate::log::reader::WindowContent;
 use crate::log::segment::format::{Seed, SegmentHeader, put_frame_header};
+use crate::log::segment::index::INTERVAL_BYTES;
 use crate::log::segment::scan::FIRST_FRAME;
 
-/// Maximum number of cached layouts. A layout is the table that locates a segment's batches in a journal file. The
-/// layout of a 64 MiB file takes about 4 KiB.
+/// Maximum number of cached layouts. A layout is the table that locates a segment's batches in a journal file.
 const LAYOUTS_MAX: usize = 256;
+/// Maximum number of extents in the cached layouts, beside those of the newest. They take 2 MiB.
+const EXTENTS_MAX: usize = 32 * 1024;
 /// Number of bytes requested in the first attempt to read a layout file. If the file is longer, the read is repeated
 /// with four times the size.
 const LAYOUT_READ_BYTES: u32 = 16 * 1024;
@@ -75,7 +77,7 @@ enum ViewDiskRead {
     /// locations), because the stored layout is missing or damaged.
     Scan {
         scan: ChunkScan,
-        layout: Layout,
+        layout: Box<LayoutBuilder>,
         len: u32,
     },
     Extent(Arc<Layout>, ChunkExtent),
@@ -214,7 +216,8 @@ impl AdoptedReads {
         if bytes.len() == len as usize && len < LAYOUT_BYTES_MAX {
             return self.issue(read, ViewDiskRead::Layout { len: len * 4 });
         }
-        let layout = Layout::new(SegmentHeader { name, begun_ms: wall_ms });
+        let layout =
+            Box::new(LayoutBuilder::new(SegmentHeader { name, begun_ms: wall_ms }, self.extent_bytes));
         self.issue(read, ViewDiskRead::Scan { scan: ChunkScan::new(name), layout, len: self.extent_bytes })
     }
 
@@ -222,14 +225,13 @@ impl AdoptedReads {
         &mut self,
         read: ViewRead,
         mut scan: ChunkScan,
-        mut layout: Layout,
+        mut layout: Box<LayoutBuilder>,
         len: u32,
         window: Bytes,
     ) -> AdoptedReadStep {
         let is_last = window.len() < len as usize;
-        let stopped = scan.scan(window, |chunk, header, batch| {
-            let next = layout.end().0.plus(header.offsets());
-            layout.push(chunk, next, batch.len(), batch::max_timestamp_ms(header, &batch), self.extent_bytes);
+        let stopped = scan.scan_entries(window, |chunk, place, header, batch| {
+            layout.push(chunk, place, header.offsets(), batch.len(), batch::max_timestamp_ms(header, &batch));
         });
         if let ChunkScanStop::Needs(need) = stopped
             && !is_last
@@ -241,13 +243,16 @@ impl AdoptedReads {
             partition = %read.name.partition, index = %read.name,
             "the index is missing or damaged; rebuilt it from its segment"
         );
-        self.keep_layout(read, layout)
+        self.keep_layout(read, layout.finish())
     }
 
     fn keep_layout(&mut self, read: ViewRead, layout: Layout) -> AdoptedReadStep {
         let layout = Arc::new(layout);
-        if self.layouts.len() == LAYOUTS_MAX {
-            self.layouts.pop_front();
+        let mut extents: usize = self.layouts.iter().map(|layout| layout.extents.len()).sum();
+        while (self.layouts.len() == LAYOUTS_MAX || extents > EXTENTS_MAX)
+            && let Some(oldest) = self.layouts.pop_front()
+        {
+            extents -= oldest.extents.len();
         }
         self.layouts.push_back(Arc::clone(&layout));
         self.go_on(read, layout)
@@ -262,9 +267,7 @@ impl AdoptedReads {
     ) -> AdoptedReadStep {
         let len = (extent.in_view.end - extent.in_view.start) as usize;
         let (mut frames, seed) = (BytesMut::with_capacity(len), Seed::of_segment(&read.name));
-        let mut scan = ChunkScan::new(read.name);
-        (scan.position, scan.next) = (extent.in_file.start, extent.offsets.start);
-        scan.scan(chunks, |_, _, batch| {
+        scan_extent(read.name, extent, &[chunks], |batch| {
             put_frame_header(&mut frames, seed, &batch);
             frames.put_slice(&batch);
         });
@@ -306,7 +309,7 @@ impl AdoptedReads {
                 self.go_on(read, layout)
             };
         };
-        if is_copy && !rest.is_empty() {
+        if is_copy && !layout.has_runs() && !rest.is_empty() {
             self.chunks.keep(read.name, rest_at, rest);
         }
         AdoptedReadStep::Checked(read.op, content)
@@ -329,7 +332,14 @@ impl AdoptedReads {
                 self.layouts.retain(|layout| layout.header.name != read.name);
                 break;
             };
-            if read.is_window {
+            if read.is_window && layout.has_runs() {
+                // The reader prefetches only from indexed positions, so runs that lie closer are gathered.
+                let ChunkExtent { in_view, .. } = &extent;
+                read.is_window = in_view.end - in_view.start >= INTERVAL_BYTES || read.end <= in_view.end;
+                if read.is_window {
+                    return self.issue(read, ViewDiskRead::Chunks(layout, extent, Vec::new()));
+                }
+            } else if read.is_window {
                 let runs = self.chunks.find(read.name, extent.in_file.clone());
                 if extent.in_file.start + len_of(&runs) < extent.in_file.end {
                     return self.issue(read, ViewDiskRead::Chunks(layout, extent, runs));

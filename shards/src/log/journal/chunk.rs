@@ -309,10 +309,20 @@ fn close_entry(entry: &mut [u8], covered: usize) -> u32 {
     crc
 }
 
+/// What it takes to find and check an entry without the rest of its chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(in crate::log) struct EntryPlace {
+    /// Position of the entry's header in the chunk, in bytes.
+    pub at: u32,
+    /// The CRC of the previous entry, or the chunk's seed.
+    pub crc_before: u32,
+}
+
 /// An entry that was read from a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::log) struct ChunkEntry {
     pub partition: PartitionId,
+    pub place: EntryPlace,
     pub body: ChunkEntryBody,
 }
 
@@ -375,12 +385,13 @@ pub(in crate::log) fn salvage_entries_of(
 
 /// Parses the entry at the start of `bytes`. Returns `(entry, length in bytes)`, or `None` if the entry is damaged.
 /// `at` is the entry's position in its chunk. `crc` holds the previous entry's CRC, and is updated to this entry's CRC.
-fn read_entry(
+pub(in crate::log) fn read_entry(
     bytes: &[u8],
     at: usize,
     crc: &mut u32,
     only: Option<PartitionId>,
 ) -> Option<(ChunkEntry, usize)> {
+    let place = EntryPlace { at: u32::try_from(at).ok()?, crc_before: *crc };
     let h: &[u8; ENTRY_HEADER_BYTES] = bytes.first_chunk()?;
     let word = |at: usize| u32::from_be_bytes(h[at..at + 4].try_into().expect("four bytes"));
     let (stored, kind, len) = (word(0), h[4], word(8) as usize);
@@ -419,7 +430,7 @@ fn read_entry(
             })
         }
     };
-    Some((ChunkEntry { partition, body }, ENTRY_HEADER_BYTES + len))
+    Some((ChunkEntry { partition, place, body }, ENTRY_HEADER_BYTES + len))
 }
 
 #[cfg(test)]

@@ -357,6 +357,11 @@ impl Journal {
         self.running()?.take_full_file()
     }
 
+    /// Returns where the entry that was just appended lies in its chunk.
+    pub(super) fn last_place(&self) -> chunk::EntryPlace {
+        self.writer.as_ref().and_then(|writer| writer.last_place()).expect("an append leaves its chunk open")
+    }
+
     /// Tells the journal whether its full files are currently being *adopted*, that is, hard-linked as segments.
     ///
     /// An adopted file cannot be recycled, so the journal must create a new file in its place. To create files fast

@@ -4,6 +4,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::LogPosition;
+use super::chunk::EntryPlace;
 use crate::log::disk::FileNo;
 use crate::time::Instant;
 
@@ -23,6 +24,7 @@ pub(super) struct OpenChunk {
     pub parts: Vec<Bytes>,
     pub entries: u32,
     pub last_crc: u32,
+    pub last_place: EntryPlace,
     /// Number of zero bytes to write after the chunk.
     pub zeros: usize,
     pub since: Instant,

@@ -45,7 +45,7 @@ use bytes::{BufMut, Bytes};
 use super::ReplayStart;
 use super::block::BlockPool;
 use super::chunk::{
-    CHUNK_HEADER_BYTES, ChunkHeader, ENTRY_HEADER_BYTES, FileHeader, NOTE_BYTES, close_batch,
+    CHUNK_HEADER_BYTES, ChunkHeader, ENTRY_HEADER_BYTES, EntryPlace, FileHeader, NOTE_BYTES, close_batch,
     put_batch_header, put_note, sectors,
 };
 use super::chunk_ranges::{ChunkRanges, FilledFile};
@@ -202,6 +202,10 @@ impl JournalWriter {
         Ok(AppendedBatch { bytes, marker: Marker(lsn.chunk), lsn })
     }
 
+    pub fn last_place(&self) -> Option<EntryPlace> {
+        self.open.as_ref().map(|open| open.last_place)
+    }
+
     pub fn note(
         &mut self,
         now: Instant,
@@ -240,6 +244,7 @@ impl JournalWriter {
         let need = entry.len();
         let lsn = Lsn { chunk: open.sequence, entry: open.entries };
         open.parts.push(entry);
+        open.last_place = EntryPlace { at: open.len as u32, crc_before: open.last_crc };
         open.last_crc = crc;
         open.len += need;
         open.entries += 1;
@@ -367,6 +372,7 @@ impl JournalWriter {
             parts,
             entries: 0,
             last_crc: ChunkHeader::seed(self.incarnation, self.sequence),
+            last_place: EntryPlace::default(),
             zeros: 0,
             since: now,
         });

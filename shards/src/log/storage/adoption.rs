@@ -4,7 +4,8 @@
 //! Several logs can adopt the same file, and each log reads only its own batches from the file. A group of logs
 //! qualifies only if all of the following hold:
 //!
-//! - Each log's batches fill at least `1 / SHARES_MAX` of the file.
+//! - Each log's batches fill at least `1 / SHARES_MAX` of the file. A *small* share, down to `1 / SMALL_SHARES_MAX`,
+//!   will do if it lies in long runs, and the shard has fewer than [`SEGMENTS_MAX`] segments.
 //! - Together, their batches fill at least three quarters of the file.
 //! - The logs have the same retention settings.
 //!
@@ -38,18 +39,20 @@ use super::log::{PartitionLog, TailBatch};
 use super::removal::LogRemovals;
 use super::task::{LogTask, SegmentMove};
 use super::writes::close_index;
-use crate::log::adopted::Layout;
+use crate::log::adopted::LayoutBuilder;
 use crate::log::disk::{DiskError, DiskOp, FileName, SECTOR, SegmentName};
 use crate::log::journal::FilledFile;
 use crate::log::segment::format::SegmentHeader;
 use crate::log::{Lsn, Slot, adopted};
 use crate::time::Instant;
 
-/// Maximum number of logs that may hard-link the same journal file and use it as a segment.
-///
-/// Each log's batches must fill at least `1 / SHARES_MAX` of the file. The logs' batches are interleaved, so a smaller
-/// share would make reads fetch too much of other logs' data.
+/// Maximum number of logs that may share a file however finely their batches are interleaved. Reads may then fetch whole
+/// chunks, so a smaller share would make them fetch too much of other logs' data.
 const SHARES_MAX: u64 = 16;
+/// Maximum number of logs that may share a file. Each costs a link, an index file and a sync of its folder.
+const SMALL_SHARES_MAX: u64 = 128;
+/// A shard with this many segments adopts no small shares, because every checkpoint lists all segments.
+const SEGMENTS_MAX: u64 = 100_000;
 /// Maximum time that logs postpone copying batches to segments, in the hope of hard-linking the journal file instead.
 ///
 /// Only a full file can be linked. The time counts from when the previous file became full. If a file fills more
@@ -182,27 +185,34 @@ impl Adoptions {
     fn take_shares(&mut self, core: &StorageCore, file: &FilledFile) -> Vec<(Slot, u64)> {
         let file_bytes = core.config.journal.file_bytes;
         let count = self.appended.partition_point(|(chunk, ..)| chunk <= file.chunks().end());
-        let mut sums = vec![0; core.logs.slots_used()];
+        let mut sums = vec![(0, 0); core.logs.slots_used()];
         for (_, slot, bytes) in self.appended.drain(..count).filter(|run| file.chunks().contains(&run.0)) {
-            sums[slot.0 as usize] += bytes;
+            let (sum, runs) = &mut sums[slot.0 as usize];
+            (*sum, *runs) = (*sum + bytes, *runs + 1);
         }
         if self.is_unsupported || core.config.unmoved_bytes_soft <= file_bytes {
             return Vec::new();
         }
-        let large = (0..).map(Slot).zip(sums).filter(|&(_, bytes)| bytes >= file_bytes / SHARES_MAX);
-        let mut shares: Vec<_> =
-            large.filter_map(|(slot, bytes)| Some((slot, bytes, core.logs.live(slot)?.config))).collect();
+        let large = (0..).map(Slot).zip(sums).filter(|&(_, (bytes, runs))| {
+            let may_be_small = core.counts.segments < SEGMENTS_MAX
+                && adopted::are_runs_long(bytes, runs, core.config.reader.read_bytes);
+            bytes >= file_bytes / if may_be_small { SMALL_SHARES_MAX } else { SHARES_MAX }
+        });
+        let mut shares: Vec<_> = large
+            .filter_map(|(slot, (bytes, _))| Some((slot, bytes, core.logs.live(slot)?.config)))
+            .collect();
         shares.retain(|(_, bytes, config)| {
             !config.compact
                 && *bytes <= config.segment_bytes.into()
                 && config.segment_ms >= WAIT_MAX.as_millis() as i64
         });
-        let Some(&(_, most, largest)) = shares.iter().max_by_key(|share| share.1) else { return Vec::new() };
+        let Some(&(.., largest)) = shares.iter().max_by_key(|share| share.1) else { return Vec::new() };
+        let mean = shares.iter().map(|share| share.1).sum::<u64>() / shares.len() as u64;
         // A file stays until its last name is gone. Under a limit on size, a slower log would keep it for longer.
         shares.retain(|(_, bytes, config)| {
             (config.delete, config.retention_ms, config.retention_bytes)
                 == (largest.delete, largest.retention_ms, largest.retention_bytes)
-                && (config.retention_bytes.is_none() || *bytes >= most / 2)
+                && (config.retention_bytes.is_none() || *bytes >= mean / 3)
         });
         let room = file_bytes - SECTOR as u64;
         if shares.iter().map(|share| share.1).sum::<u64>() < room / 4 * 3 {
@@ -281,19 +291,20 @@ impl Adoptions {
         let file = filled.file;
         let generation = adopted::generation(journal.journal_id(), journal.incarnation(), file);
         let name = SegmentName { partition: log.partition, base: log.tail[log.tail_moved].base, generation };
-        let mut layout = Layout::new(SegmentHeader { name, begun_ms });
+        let mut layout = LayoutBuilder::new(SegmentHeader { name, begun_ms }, core.config.reader.read_bytes);
         let mut upto = log.moved.lsn;
         for batch in unmoved_in(log, filled) {
             let chunk = filled.place(batch.lsn.chunk);
             layout.push(
                 chunk,
-                batch.next,
+                batch.place,
+                batch.next.0 - batch.base.0,
                 batch.bytes.len(),
                 batch.timestamp_ms,
-                core.config.reader.read_bytes,
             );
             upto = batch.lsn;
         }
+        let layout = layout.finish();
         assert!(log.notes.front().is_none_or(|note| note.lsn > upto), "notes in the file were applied");
         journal.mark_adopted(file);
         log.grown = Some(core.now);

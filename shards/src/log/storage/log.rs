@@ -15,6 +15,7 @@ use crate::batch;
 use crate::ids::{Offset, PartitionId};
 use crate::log::checkpoint::LogState;
 use crate::log::disk::SegmentName;
+use crate::log::journal::chunk::EntryPlace;
 use crate::log::segment::SegmentMeta;
 use crate::log::{Lsn, Note};
 use crate::mail::LogConfig;
@@ -141,6 +142,8 @@ pub(super) struct TailBatch {
     /// When the batch was appended or replayed.
     pub arrived: Instant,
     pub lsn: Lsn,
+    /// Not set for a replayed batch, whose file is never adopted.
+    pub place: EntryPlace,
     pub bytes: Bytes,
 }
 

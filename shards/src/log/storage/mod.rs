@@ -266,6 +266,7 @@ impl Storage {
             timestamp_ms: header.max_timestamp_ms,
             arrived: now,
             lsn: placed.lsn,
+            place: journal.last_place(),
             bytes: placed.bytes,
         };
         self.adoptions.on_appended(slot, batch.lsn, len);

@@ -545,7 +545,7 @@ impl JournalRecovery {
             self.unsynced.pop_front();
         }
         self.report.chunks += 1;
-        for (&ChunkEntry { partition, body }, number) in entries.iter().zip(0..) {
+        for (&ChunkEntry { partition, body, .. }, number) in entries.iter().zip(0..) {
             let lsn = Lsn { chunk: header.sequence, entry: number };
             events.push_back(match body {
                 ChunkEntryBody::Batch { header: batch, at: batch_at } => {

@@ -462,7 +462,9 @@ impl StorageRecovery {
         let timestamp_ms = header.max_timestamp_ms;
         let entry = Entry::of(header, base, &bytes).filter(|_| !is_noted);
         let (max_timestamp_ms, arrived) = (timestamp_ms, applier.core.now);
-        applier.keep(slot, TailBatch { base, next, max_timestamp_ms, timestamp_ms, arrived, lsn, bytes });
+        let place = Default::default();
+        applier
+            .keep(slot, TailBatch { base, next, max_timestamp_ms, timestamp_ms, arrived, lsn, place, bytes });
         applier.core.events.push_back(StorageEvent::ReplayedBatch { slot, header: *header, base, is_noted });
         applier.core.events.extend(entry.map(|entry| StorageEvent::ReplayedTransactional { slot, entry }));
         if base > end && is_unknown {

@@ -24,7 +24,7 @@ fn bulk(rig: &mut Rig, logs: u32) {
     }
 }
 
-fn adopted(rig: &Rig) -> Vec<SegmentName> {
+pub fn adopted(rig: &Rig) -> Vec<SegmentName> {
     let names = rig.disk.files.keys().filter_map(|file| match file {
         FileName::Segment(name) => Some(*name),
         _ => None,
@@ -32,11 +32,53 @@ fn adopted(rig: &Rig) -> Vec<SegmentName> {
     names.filter(SegmentName::is_adopted).collect()
 }
 
+/// Returns a rig in which `logs` even logs have filled about eight files, with batches of about `batch_bytes`. Runs are
+/// long from 1 KiB on.
+pub fn even_logs(logs: u32, batch_bytes: usize) -> Rig {
+    let mut config = StorageConfig { unmoved_bytes_soft: 256 * 1024, ..small_config() };
+    config.reader.read_bytes = 32 * 1024;
+    let mut rig = Rig::with(config, 1);
+    rig.recover();
+    let batch = BatchBuilder::new().record(1, None, Some(&vec![7; batch_bytes])).build();
+    for i in 0..(1 << 20) / batch.len() as u32 {
+        let is_last_of_write = i % 50 == 0;
+        rig.append_batch(i % logs, &batch, if is_last_of_write { Urgency::Sync } else { Urgency::Lazy })
+            .unwrap();
+        if is_last_of_write {
+            rig.settle();
+        }
+    }
+    rig.stop();
+    rig.restart();
+    rig.recover();
+    rig
+}
+
+#[test]
+fn many_even_logs_adopt_and_each_reads_only_its_own_bytes() {
+    for logs in [16, 48] {
+        let mut rig = even_logs(logs, 1100);
+        assert!(adopted(&rig).len() >= 5 * logs as usize);
+        let before = rig.read_bytes;
+        rig.read_all(rig.storage.slot(partition(5)).unwrap(), Offset::ZERO);
+        assert!(rig.read_bytes - before < (2 << 20) / u64::from(logs));
+        rig.check_contents();
+        rig.disk.files.retain(|file, _| !matches!(file, FileName::Index(name) if name.is_adopted()));
+        rebuild(&mut rig);
+        rig.check_recovered();
+    }
+}
+
+#[test]
+fn small_shares_in_short_runs_are_copied() {
+    assert_eq!(adopted(&even_logs(48, 500)), []);
+}
+
 fn checkpoint_version(rig: &Rig) -> u8 {
     rig.disk.files[&FileName::Checkpoint].content[11]
 }
 
-fn rebuild(rig: &mut Rig) {
+pub fn rebuild(rig: &mut Rig) {
     rig.stop();
     rig.disk.files.remove(&FileName::Checkpoint);
     rig.restart();

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use crate::batch::{self, BatchBuilder};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, ShardId, TopicId};
 use crate::log::checkpoint::LogState;
+use crate::log::disk::{DiskOp, FileName};
 use crate::log::journal::{AppendRefused, JournalConfig, Urgency};
 use crate::log::random::Random;
 use crate::log::storage::{
@@ -88,6 +89,8 @@ pub struct Rig {
     pub stopped: bool,
     pub reads: BTreeMap<u64, Vec<Bytes>>,
     pub ticket: u64,
+    /// The bytes that all reads of segments have asked for.
+    pub read_bytes: u64,
     pub started: Vec<(Slot, Offset)>,
     /// Whether the rig reports 0 as each log's high watermark. Otherwise it reports the log's end offset.
     pub withheld: bool,
@@ -140,6 +143,7 @@ impl Rig {
             stopped: false,
             reads: BTreeMap::new(),
             ticket: 0,
+            read_bytes: 0,
             started: Vec::new(),
             withheld: false,
             trusts_unflushed: false,
@@ -177,6 +181,9 @@ impl Rig {
             }
             while let Some(op) = self.storage.poll_op(self.now, &self.known) {
                 is_done = false;
+                if let DiskOp::Read { file: FileName::Segment(_), len, .. } = op {
+                    self.read_bytes += u64::from(len);
+                }
                 self.disk.submit(op);
             }
             // The last call may have caused an event.

@@ -198,7 +198,10 @@ impl FileJob {
             Ok(_) => {
                 // SAFETY: the kernel opened the descriptor for us just now, and nobody else knows its number.
                 let opened = unsafe { OwnedFd::from_raw_fd(result) };
-                if self.is_private {
+                // In an adopted file with many names, what follows a read belongs to other partitions.
+                let is_shared = self.access == OFlags::RDONLY
+                    && rustix::fs::fstat(&opened).is_ok_and(|stat| stat.st_nlink > 2);
+                if self.is_private || is_shared {
                     // The kernel would read as much again, and drop some of it unread. Consumers keep the readahead,
                     // because only it makes large folios.
                     let _ = rustix::fs::fadvise(&opened, 0, None, rustix::fs::Advice::Random);
