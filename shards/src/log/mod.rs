@@ -21,7 +21,7 @@
 //! | checkpoint that names unconfirmed epochs, which earlier releases rebuild | 5 | abedf0b |
 //! | segment | 1 | 4281d30 |
 //! | adopted segment and its layout | 1 | 100c05a |
-//! | layout that lists runs of batches, which earlier releases rebuild | 2 | COMMIT |
+//! | layout that lists runs of batches, which earlier releases rebuild | 2 | c9c40e1 |
 
 pub mod adopted;
 pub mod checkpoint;
