@@ -72,6 +72,7 @@ pub struct Body {
     len: usize,
     /// The length of the connection's previous frame.
     previous_len: usize,
+    spare_bytes: usize,
 }
 
 impl Body {
@@ -89,8 +90,8 @@ impl Body {
         while room > allowed {
             room = room.div_ceil(GROWTH_FACTOR);
         }
-        if room > self.bytes.capacity() {
-            self.bytes.reserve_exact(room - self.bytes.len());
+        if room + self.spare_bytes > self.bytes.capacity() {
+            self.bytes.reserve_exact(room + self.spare_bytes - self.bytes.len());
         }
     }
 
@@ -163,12 +164,14 @@ pub struct FrameAssembler {
     frame_bytes_max: u32,
     state: AssemblerState,
     last_len: usize,
+    /// The room that a large frame's buffer has beyond the frame, for a driver that decrypts within it.
+    pub(crate) spare_bytes: usize,
 }
 
 impl FrameAssembler {
     /// Creates an assembler that accepts frames of up to `frame_bytes_max` bytes, not counting the length field.
     pub fn new(frame_bytes_max: u32) -> Self {
-        Self { frame_bytes_max, state: BETWEEN_FRAMES, last_len: 0 }
+        Self { frame_bytes_max, state: BETWEEN_FRAMES, last_len: 0, spare_bytes: 0 }
     }
 
     /// Changes the maximum frame length. A frame whose length field has already arrived is not affected.
@@ -178,7 +181,7 @@ impl FrameAssembler {
 
     /// Returns an assembler that passes bytes through as they arrive, for protocols with different framing or none.
     pub fn raw() -> Self {
-        Self { frame_bytes_max: u32::MAX, state: AssemblerState::Raw, last_len: 0 }
+        Self { frame_bytes_max: u32::MAX, state: AssemblerState::Raw, last_len: 0, spare_bytes: 0 }
     }
 
     /// Splits the received bytes into frames, and calls `each` with every complete frame, without its length field.
@@ -213,8 +216,9 @@ impl FrameAssembler {
                         input = rest;
                         each(Bytes::copy_from_slice(frame));
                     } else {
+                        let (bytes, spare_bytes) = (Vec::new(), self.spare_bytes);
                         self.state =
-                            AssemblerState::Body(Body { bytes: Vec::new(), len: body_len, previous_len });
+                            AssemblerState::Body(Body { bytes, len: body_len, previous_len, spare_bytes });
                     }
                 }
                 AssemblerState::Body(body) => {
@@ -264,14 +268,21 @@ impl FrameAssembler {
 
     /// Puts the body back after the I/O driver has read more bytes into it. Returns the frame if it is now complete.
     pub fn put_body(&mut self, body: Body) -> Option<Bytes> {
-        assert!(matches!(self.state, AssemblerState::Taken), "a body is put back where it was taken");
         assert!(body.bytes.len() <= body.len, "a body is not filled past the end of its frame");
-        if body.missing() > 0 {
+        self.put_body_and_rest(body).map(|(frame, _)| frame)
+    }
+
+    /// Like [`Self::put_body`], for a body that may be filled past its end. The caller must feed that rest.
+    pub(crate) fn put_body_and_rest(&mut self, body: Body) -> Option<(Bytes, Bytes)> {
+        assert!(matches!(self.state, AssemblerState::Taken), "a body is put back where it was taken");
+        if body.bytes.len() < body.len {
             self.state = AssemblerState::Body(body);
             return None;
         }
         self.state = BETWEEN_FRAMES;
-        Some(Bytes::from(body.bytes))
+        let mut frame = Bytes::from(body.bytes);
+        let rest = frame.split_off(body.len);
+        Some((frame, rest))
     }
 }
 
@@ -416,7 +427,7 @@ mod tests {
 
     #[test]
     fn the_buffers_that_a_frame_outgrows_add_up_to_a_third_of_it() {
-        let mut body = Body { bytes: Vec::new(), len: 5 << 20, previous_len: 0 };
+        let mut body = Body { bytes: Vec::new(), len: 5 << 20, previous_len: 0, spare_bytes: 0 };
         let mut allocated = 0;
         while body.missing() > 0 {
             body.grow();

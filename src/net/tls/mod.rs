@@ -65,6 +65,7 @@ impl TlsTrust {
         config.alpn_protocols = vec![alpn.to_vec()];
         config.enable_sni = false;
         config.resumption = Resumption::disabled();
+        config.enable_secret_extraction = true;
         config
     }
 
@@ -81,6 +82,8 @@ impl TlsTrust {
         config.alpn_protocols = vec![alpn.to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
+        // Shards encrypt the records of their streams themselves.
+        config.enable_secret_extraction = true;
         config
     }
 }

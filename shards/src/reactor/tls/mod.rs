@@ -5,6 +5,10 @@
 //! cannot be constructed.
 
 #[cfg(feature = "tls")]
+mod peer;
+#[cfg(feature = "tls")]
+mod records;
+#[cfg(feature = "tls")]
 mod session;
 #[cfg(feature = "tls")]
 mod subject;
@@ -60,6 +64,18 @@ impl Tls {
             Self::Server(ref config) => session::server(config),
         }
     }
+
+    /// Begins the session of a replication stream, which copies less if the settings allow the extraction of secrets.
+    pub(super) fn begin_with_peer(&self) -> Result<Box<dyn TlsSession>, String> {
+        #[cfg(feature = "tls")]
+        if match self {
+            Self::Client(config) => config.enable_secret_extraction,
+            Self::Server(config) => config.enable_secret_extraction,
+        } {
+            return Ok(Box::new(peer::PeerSession::new(self).map_err(session::explain)?));
+        }
+        self.begin()
+    }
 }
 
 /// One end of a TLS connection, without I/O. Each error is a string that is ready to be logged.
@@ -68,6 +84,18 @@ pub(super) trait TlsSession: Send + Sync {
 
     /// Processes received bytes and passes their plaintext to `each`. Returns whether the other end has closed.
     fn decrypt(&mut self, records: &[u8], each: &mut dyn FnMut(&[u8])) -> Result<bool, String>;
+
+    /// Takes out the start of a record whose end has not arrived, for [`Self::decrypt_in_place`]. Returns `None` if the
+    /// session cannot decrypt in place.
+    fn take_partial_record(&mut self) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Like [`Self::decrypt`], but replaces the records in `bytes[from..]` with their plaintext. They must begin with
+    /// what [`Self::take_partial_record`] has returned. After an error, nothing is left of them.
+    fn decrypt_in_place(&mut self, _bytes: &mut Vec<u8>, _from: usize) -> Result<bool, String> {
+        unreachable!("the session has said that it cannot")
+    }
 
     /// Encrypts `plain` and appends the resulting TLS records to `records`, along with any pending TLS protocol
     /// messages. If `is_last` is set, a `close_notify` alert follows. Returns `false` if the session keys have reached

@@ -108,7 +108,7 @@ impl TlsSession for Connection {
 }
 
 /// Turns a TLS error into a log message that names the remote end's mistake and the remedy.
-fn explain(error: Error) -> String {
+pub(super) fn explain(error: Error) -> String {
     let cause = match &error {
         Error::NoCertificatesPresented => {
             "it shows no certificate, and this listener requires one: give it a certificate from a trusted CA; a \

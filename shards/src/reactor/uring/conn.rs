@@ -7,8 +7,8 @@
 //!   *plain buffer*). This form is also used between consecutive large frames. Otherwise each of those frames would
 //!   have to cancel a multishot receive.
 //!
-//! With TLS, the handshake uses plain buffers. The ciphertext of a large frame is received into large intermediate
-//! buffers, because it must be decrypted before it goes into the frame's body.
+//! With TLS, the handshake uses plain buffers. A peer's large frame is received into its body as ciphertext, and
+//! decrypted there. That of a client goes through a large intermediate buffer.
 
 #![expect(unsafe_code, reason = "driver: the kernel writes into receive buffers")]
 
@@ -32,6 +32,8 @@ use crate::time::Instant;
 pub(super) const BULK_FRAME_BYTES: usize = 64 * 1024;
 /// Maximum size in bytes of the buffer that receives the ciphertext of a large frame. This size fits in the CPU cache.
 const RECORDS_BYTES_MAX: usize = 256 * 1024;
+/// The room behind a frame that is decrypted in place: for the records' overhead, and the record in which it ends.
+pub(super) const RECORDS_SPARE_BYTES: usize = 20 * 1024;
 
 /// A connection event for the shard's state machine.
 pub(super) enum SocketEvent {
@@ -109,6 +111,8 @@ pub(super) enum RecvInFlight {
     Bulk(Body),
     /// A receive for a large frame on a TLS connection is in flight. The buffer takes the encrypted TLS records.
     Records(Vec<u8>),
+    /// The body takes the encrypted TLS records, behind this many bytes of plaintext.
+    BulkRecords(Body, usize),
 }
 
 /// The buffers and settings with which `SocketConn::start_receive` starts a receive.
@@ -263,10 +267,27 @@ impl SocketConn {
         receive_budget: &mut ReceiveBudget,
         events: &mut Vec<SocketEvent>,
     ) -> Result<(), RecvFailure> {
-        assert!(received_bytes <= records.capacity(), "the kernel fills the room that it was given");
-        // SAFETY: the kernel has written the first `received_bytes` bytes, within the capacity.
-        unsafe { records.set_len(received_bytes) };
+        add_received(&mut records, received_bytes);
         self.ingest(&records, receive_budget, events)
+    }
+
+    pub fn ingest_bulk_records(
+        &mut self,
+        (mut body, plain_len): (Body, usize),
+        received_bytes: usize,
+        receive_budget: &mut ReceiveBudget,
+        events: &mut Vec<SocketEvent>,
+    ) -> Result<(), RecvFailure> {
+        assert_eq!(self.remote_kind, RemoteKind::Peer, "a client's frame would count against the budget");
+        add_received(&mut body.bytes, received_bytes);
+        let tls = self.tls.as_mut().expect("records come with TLS");
+        let has_ended = tls.session.decrypt_in_place(&mut body.bytes, plain_len);
+        if let Some((frame, rest)) = self.frames.put_body_and_rest(body).filter(|_| self.closing.is_none()) {
+            self.expects_large_frames = frame.len() >= BULK_FRAME_BYTES;
+            events.push(self.remote_kind.frame(self.id, frame));
+            self.ingest_plaintext(&rest, receive_budget, events)?;
+        }
+        if has_ended? { Err(RecvFailure::Ended) } else { Ok(()) }
     }
 
     pub fn ingest_bulk(
@@ -276,12 +297,7 @@ impl SocketConn {
         receive_budget: &mut ReceiveBudget,
         events: &mut Vec<SocketEvent>,
     ) {
-        assert!(
-            received_bytes <= body.bytes.capacity() - body.bytes.len(),
-            "the kernel fills the room that it was given"
-        );
-        // SAFETY: the kernel has written `received_bytes` bytes behind the length, within the capacity.
-        unsafe { body.bytes.set_len(body.bytes.len() + received_bytes) };
+        add_received(&mut body.bytes, received_bytes);
         if let Some(frame) = self.frames.put_body(body) {
             self.expects_large_frames = frame.len() >= BULK_FRAME_BYTES;
             receive_budget.release(&mut self.reserved);
@@ -312,7 +328,20 @@ impl SocketConn {
         let missing = self.frames.missing();
         self.expects_large_frames |= missing >= BULK_FRAME_BYTES;
         let is_bulk = self.expects_large_frames && missing > 0;
-        let call = if is_bulk && self.tls.is_some() {
+        let partial = self.tls.as_mut().filter(|_| is_bulk).and_then(|tls| tls.session.take_partial_record());
+        let call = if let Some(partial) = partial {
+            let mut body = self.frames.take_body().expect("bytes are missing of a body");
+            let plain_len = body.bytes.len();
+            body.bytes.extend_from_slice(&partial);
+            let room = body.bytes.spare_capacity_mut();
+            assert!(!room.is_empty(), "the spare room exceeds a record");
+            let len = room.len().min(share_of_turn(ring.recv_bytes));
+            ring.recv_bytes += len;
+            let len = u32::try_from(len).expect("a frame is below 4 GiB");
+            let call = SocketCall::Recv { into: room.as_mut_ptr().cast(), len };
+            self.recv = RecvInFlight::BulkRecords(body, plain_len);
+            call
+        } else if is_bulk && self.tls.is_some() {
             // The extra room takes the records' overhead, and the start of the next frame.
             let mut records = Vec::with_capacity(RECORDS_BYTES_MAX.min(missing + 2 * with.buffer_bytes));
             let len = u32::try_from(records.capacity()).expect("a receive buffer is far below 4 GiB");
@@ -381,6 +410,16 @@ impl SocketConn {
         self.last_activity_at = now;
         events.push(self.remote_kind.sent(self.id, bytes));
     }
+}
+
+/// Makes the bytes that a receive has written into the spare capacity a part of the buffer.
+fn add_received(buffer: &mut Vec<u8>, received_bytes: usize) {
+    assert!(
+        received_bytes <= buffer.capacity() - buffer.len(),
+        "the kernel fills the room that it was given"
+    );
+    // SAFETY: the kernel has written `received_bytes` bytes behind the length, within the capacity.
+    unsafe { buffer.set_len(buffer.len() + received_bytes) };
 }
 
 /// Returns a socket's remote address, or `None` if it has none, for example after a connection reset.

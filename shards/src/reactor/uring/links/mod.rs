@@ -38,7 +38,7 @@ use crate::front::{CloseReason, Duplex, DuplexEvent};
 use crate::ids::ConnId;
 use crate::reactor::handover::AuthenticatedPeerConn;
 use crate::reactor::permits::{DescriptorPermit, DescriptorPermits};
-use crate::reactor::tls::Tls;
+use crate::reactor::tls::{Tls, TlsSession};
 use crate::shard::{ClientInput, PeerInput};
 use crate::stream;
 use crate::time::{Instant, LogLimit, TimerTable};
@@ -232,7 +232,7 @@ impl ConnTable {
         let peer = address_of(&socket).unwrap_or(NO_ADDRESS);
         let at =
             ListenerOptions { listener: ConnId::NODES, is_raw: false, has_tls: tls.is_some(), duplex: None };
-        match prepare(&socket, tls) {
+        match prepare(&socket, tls.map(Tls::begin)) {
             Ok(tls) => self.add_client(now, at, socket, peer, tls),
             Err(why) => self.refuse(now, peer, &why),
         }
@@ -285,8 +285,11 @@ impl ConnTable {
     pub fn adopt(&mut self, now: Instant, adopted: AuthenticatedPeerConn, tls: Option<&Tls>) {
         let AuthenticatedPeerConn { socket, node, remote_shard, epoch, dialed } = adopted;
         let room = self.peers() < self.config.peers_max as usize && self.open() < 1 << SLOT_BITS;
-        let prepared =
-            if room { prepare(&socket, tls) } else { Err("too many such connections are open".into()) };
+        let prepared = if room {
+            prepare(&socket, tls.map(Tls::begin_with_peer))
+        } else {
+            Err("too many such connections are open".into())
+        };
         let tls = match prepared {
             Ok(tls) => tls,
             Err(why) => {
@@ -297,8 +300,9 @@ impl ConnTable {
             }
         };
         self.counters.peers_opened += 1;
-        let (_, conn) =
-            self.put(now, socket, RemoteKind::Peer, 0, FrameAssembler::new(stream::FRAME_BYTES_MAX), None);
+        let mut frames = FrameAssembler::new(stream::FRAME_BYTES_MAX);
+        frames.spare_bytes = if tls.is_some() { RECORDS_SPARE_BYTES } else { 0 };
+        let (_, conn) = self.put(now, socket, RemoteKind::Peer, 0, frames, None);
         self.announce(
             now,
             conn,
@@ -471,6 +475,10 @@ impl ConnTable {
                 RecvInFlight::Bulk(body) => {
                     conn.ingest_bulk(body, received_bytes, &mut self.receive_budget, &mut self.events)
                 }
+                RecvInFlight::BulkRecords(body, plain_len) => {
+                    let (budget, events) = (&mut self.receive_budget, &mut self.events);
+                    fed = conn.ingest_bulk_records((body, plain_len), received_bytes, budget, events);
+                }
                 RecvInFlight::Records(records) => {
                     fed = conn.ingest_tls_records(
                         records,
@@ -626,8 +634,10 @@ impl ConnTable {
                     buffer_bytes: self.config.recv_buffer_bytes as usize,
                 };
                 conn.start_receive(ring, with);
-                self.counters.bulk +=
-                    u64::from(matches!(conn.recv, RecvInFlight::Bulk(_) | RecvInFlight::Records(_)));
+                self.counters.bulk += u64::from(matches!(
+                    conn.recv,
+                    RecvInFlight::Bulk(_) | RecvInFlight::Records(_) | RecvInFlight::BulkRecords(..)
+                ));
             }
         }
         assert!(self.dirty.is_empty(), "flushing one connection touches no other");
@@ -669,12 +679,15 @@ impl ConnTable {
     }
 }
 
-/// Clears `O_NONBLOCK` on a socket, so that io_uring operations wait for data instead of failing. Returns a new TLS
-/// session if `tls` is set.
-fn prepare(socket: &OwnedFd, tls: Option<&Tls>) -> Result<Option<Box<TlsLayer>>, String> {
+/// Clears `O_NONBLOCK` on a socket, so that io_uring operations wait for data instead of failing. Returns the TLS layer
+/// for a new `session`.
+fn prepare(
+    socket: &OwnedFd,
+    session: Option<Result<Box<dyn TlsSession>, String>>,
+) -> Result<Option<Box<TlsLayer>>, String> {
     // On a non-blocking socket, the ring's operations would fail instead of waiting for bytes.
     rustix::io::ioctl_fionbio(socket, false).map_err(|_| "its socket cannot be set to blocking mode")?;
-    tls.map(|tls| Ok(TlsLayer::new(tls.begin()?, None))).transpose()
+    Ok(session.transpose()?.map(|session| TlsLayer::new(session, None)))
 }
 
 fn conn_of(slots: &mut [ConnSlot], tag: CompletionTag) -> &mut SocketConn {
