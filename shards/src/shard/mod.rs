@@ -536,7 +536,10 @@ impl<F: Front> Shard<F> {
             }
         }
         self.replication.on_timeout(&mut self.replicas);
-        self.replicas.on_timeout();
+        if self.replicas.on_timeout() {
+            self.replicas.release_held();
+            self.replication.release_acks();
+        }
         let load = self.replicas.usage.report(now);
         self.outputs.extend(load.map(|load| Output::Control(ToControl::Handoff(HandoffReport::Load(load)))));
     }

@@ -94,6 +94,7 @@ pub(super) fn shard_setups(
     let scrub_interval = config.storage.scrub_interval;
     let mut fairness = Fairness::default();
     fairness.turn_bytes = TURN_BYTES;
+    fairness.paces_backlog = true;
     fairness.disk_window_bytes = config.storage.disk_window_bytes.map(|bytes| bounded(bytes) as usize);
     let mut owned = vec![BTreeSet::new(); count];
     for (&partition, shard) in &homes.placed {

@@ -89,6 +89,7 @@ impl SimNodeBuilder for ClusterBuilder {
         }
         let scrub_every = r.chance(700).then(|| Duration::from_millis(r.range(300..5000)));
         let mut fairness = Fairness::default();
+        fairness.paces_backlog = true;
         if r.chance(300) {
             // Some of the clients then count as bulk, which waits for its turns and for flushes.
             let record = plan.config.value_max as usize;

@@ -163,6 +163,10 @@ impl Storage {
         self.core.journal.as_ref().is_some_and(|journal| journal.over_backlog())
     }
 
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
+        self.core.journal.as_ref().map_or(0, |journal| journal.stats().unflushed_bytes)
+    }
+
     /// Names the cause of [`Self::over_backlog`], for metrics.
     pub(crate) fn backlog_reason(&self) -> &'static str {
         match &self.core.journal {

@@ -155,6 +155,11 @@ impl Replicas {
 
     /// Notes which journal write holds an append, for the pace of bulk.
     pub(super) fn on_appended(&mut self, flow: WriterFlow, slot: Slot, len: usize) {
+        if self.flow_rates.fairness.paces_backlog
+            && let Some(until) = self.backlog_pacer.on_appended(self.now, len)
+        {
+            self.timers.set(ReplicasTimer::Pause, until);
+        }
         if self.now >= self.bulk_pacer.urgent_until {
             return;
         }

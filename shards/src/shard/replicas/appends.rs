@@ -214,14 +214,23 @@ impl Replicas {
 
     /// Whether the answers to `flow` wait for the disk. A flow that has turned modest still gets them in order.
     fn must_throttle(&self, flow: WriterFlow) -> bool {
-        self.storage.over_backlog()
-            && (!self.is_modest(flow) || self.held_flows.contains_key(&flow) || self.storage.lacks_space())
+        let is_held = || self.held_flows.contains_key(&flow);
+        if self.storage.over_backlog() {
+            return !self.is_modest(flow) || is_held() || self.storage.lacks_space();
+        }
+        // A pause gives each flow one turn, so a flow with little in flight would get little of the disk.
+        self.backlog_pacer.holds()
+            && (is_held() || self.flow_rates.is_heavy(self.now, self.flow_rates.recent(self.now, flow)))
     }
 
     /// Whether a follower delays its acknowledgement to slow the partition's producers down. Otherwise they would fill
     /// its log, and the stream would stall for all its partitions.
     pub fn must_throttle_leader(&self, slot: Slot) -> bool {
-        self.storage.over_backlog() && !self.is_modest(WriterFlow::Replicated(self.partitions[slot].id))
+        let recent = || self.flow_rates.recent_replicated(self.now, self.partitions[slot].id);
+        if self.storage.over_backlog() {
+            return !self.flow_rates.is_modest(self.now, recent());
+        }
+        self.backlog_pacer.holds() && self.flow_rates.is_heavy(self.now, recent())
     }
 
     fn answer_held(&mut self, held: HeldAppendAnswer) {

@@ -27,16 +27,19 @@ pub struct Fairness {
     pub turn_bytes: usize,
     /// How much bulk may wait for a flush beside small durable appends. `None` leaves that to the driver, which learns it.
     pub disk_window_bytes: Option<usize>,
+    /// Whether bulk is slowed to the disk's pace before the journal's backlog reaches its limit.
+    pub paces_backlog: bool,
 }
 
 impl Default for Fairness {
-    /// Sets no budget for a turn, because that needs a clock that advances between turns.
+    /// Sets no budget for a turn and no pace, because those need a clock that advances between turns.
     fn default() -> Self {
         Self {
             modest_bytes: 512 << 10,
             small_bytes: 64 << 10,
             turn_bytes: usize::MAX,
             disk_window_bytes: None,
+            paces_backlog: false,
         }
     }
 }
@@ -88,6 +91,8 @@ pub struct FlowRates {
     pub fairness: Fairness,
     flows: Map<WriterFlow, DecayingBytes>,
     heaviest: DecayingBytes,
+    /// All that followers get, and the heaviest flow among that.
+    replicated: (DecayingBytes, DecayingBytes),
     /// The number of flows that the last sweep left.
     swept: usize,
 }
@@ -104,11 +109,29 @@ impl FlowRates {
         if recent.bytes > self.heaviest.at(now) {
             self.heaviest = *recent;
         }
+        if matches!(flow, WriterFlow::Replicated(_)) {
+            let (all, heaviest) = &mut self.replicated;
+            *all = DecayingBytes::new(now, all.at(now) + len as u64);
+            *heaviest = DecayingBytes::new(now, heaviest.at(now).max(recent.bytes));
+        }
         recent.bytes
+    }
+
+    /// Returns the recent bytes by which a follower judges a partition. One producer's bulk may arrive in so many
+    /// partitions that each is modest, so those near the heaviest are judged by all that it gets.
+    pub fn recent_replicated(&self, now: Instant, partition: PartitionId) -> u64 {
+        let (recent, (all, heaviest)) =
+            (self.recent(now, WriterFlow::Replicated(partition)), self.replicated);
+        if recent > heaviest.at(now) / HEAVIEST_FACTOR { all.at(now) } else { recent }
     }
 
     pub fn recent(&self, now: Instant, flow: WriterFlow) -> u64 {
         self.flows.get(&flow).map_or(0, |recent| recent.at(now))
+    }
+
+    /// Whether a flow with these `recent` bytes is not modest, and writes at least half as much as the heaviest one.
+    pub fn is_heavy(&self, now: Instant, recent: u64) -> bool {
+        !self.is_modest(now, recent) && recent >= self.heaviest.at(now) / 2
     }
 
     /// Whether a flow with these `recent` bytes is modest.
@@ -138,6 +161,22 @@ mod tests {
         assert!(
             flow_rates.is_modest(later, flow_rates.recent(later, flow(3)))
                 && !flow_rates.is_modest(later, busy)
+        );
+    }
+
+    #[test]
+    fn bulk_that_arrives_in_many_partitions_is_still_bulk() {
+        let (mut flow_rates, now) = (FlowRates::default(), Instant::ZERO);
+        let partition =
+            |index| PartitionId { index: crate::ids::PartitionIndex(index), ..PartitionId::default() };
+        flow_rates.charge(now, WriterFlow::Replicated(partition(0)), 10_000);
+        assert!(flow_rates.is_modest(now, flow_rates.recent_replicated(now, partition(0))));
+        for index in 1..100 {
+            flow_rates.charge(now, WriterFlow::Replicated(partition(index)), 400_000);
+        }
+        assert_eq!(
+            [0, 1].map(|index| flow_rates.is_heavy(now, flow_rates.recent_replicated(now, partition(index)))),
+            [false, true]
         );
     }
 

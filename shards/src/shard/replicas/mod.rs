@@ -6,6 +6,7 @@
 
 mod append_queue;
 mod appends;
+mod backlog_pacer;
 mod bulk_pacer;
 mod copies;
 mod damage;
@@ -58,6 +59,8 @@ pub enum ReplicasTimer {
     Producers(Slot),
     /// The earliest deadline of the delayed append responses in `Replicas::held` has passed.
     Held,
+    /// The pause that keeps bulk at the disk's pace is over.
+    Pause,
     /// The earliest deadline of the queued appends has passed.
     Queue,
     /// Queued bulk may run, because a new turn of the loop has begun or the shard is no longer urgent.
@@ -99,6 +102,7 @@ pub struct Replicas {
     paused: paused::PausedAppends,
     pub flow_rates: FlowRates,
     bulk_pacer: bulk_pacer::BulkPacer,
+    backlog_pacer: backlog_pacer::BacklogPacer,
     pub usage: load::PartitionCpuUsage,
     excess: DecompressionExcess,
     /// The start time of this event loop iteration, and how many excess bytes had been decompressed by then. Excess
@@ -149,6 +153,7 @@ impl Replicas {
             held_flows: BTreeMap::new(),
             flow_rates: FlowRates::default(),
             bulk_pacer: bulk_pacer::BulkPacer::new(DISK_WINDOW_BYTES),
+            backlog_pacer: backlog_pacer::BacklogPacer::new(config.storage.journal.backlog_bytes_max as u64),
             usage: load::PartitionCpuUsage::default(),
             excess: DecompressionExcess::default(),
             excess_before: (Instant::ZERO, DecompressionExcess::default()),
@@ -415,6 +420,9 @@ impl Replicas {
             }
         }
         self.bulk_pacer.on_flushed(upto);
+        if self.backlog_pacer.on_flushed(self.now, self.storage.unflushed_bytes()) {
+            self.timers.set(ReplicasTimer::Pause, self.now);
+        }
         self.release_flushed(upto);
         self.on_deletions_flushed(upto);
         self.resume_deferred();
@@ -443,7 +451,9 @@ impl Replicas {
         }
     }
 
-    pub fn on_timeout(&mut self) {
+    /// Returns whether the answers that waited for the disk may go.
+    pub fn on_timeout(&mut self) -> bool {
+        let mut is_pause_over = false;
         while let Some(timer) = self.timers.pop_due(self.now) {
             match timer {
                 ReplicasTimer::Waiters(slot) => self.expire_waiters(slot),
@@ -452,6 +462,10 @@ impl Replicas {
                 // The shard looks at the queue after each input.
                 ReplicasTimer::Room => {}
                 ReplicasTimer::Held => self.expire_held(),
+                ReplicasTimer::Pause => {
+                    self.backlog_pacer.end_pause();
+                    is_pause_over = true;
+                }
                 ReplicasTimer::Deletions => self.expire_deletions(),
                 ReplicasTimer::Deferred => self.resume_deferred(),
                 ReplicasTimer::Lease => self.on_lease_over(),
@@ -461,6 +475,7 @@ impl Replicas {
         if self.storage.poll_timeout().is_some_and(|at| at <= self.now) {
             self.storage.handle_timeout(self.now);
         }
+        is_pause_over && !self.storage.over_backlog()
     }
 
     pub fn poll_timeout(&self) -> Option<Instant> {

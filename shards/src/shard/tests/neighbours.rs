@@ -63,6 +63,37 @@ fn a_backlog_holds_and_queues_only_the_producer_that_causes_it() {
 }
 
 #[test]
+fn paced_bulk_stays_below_the_limit_and_leaves_a_share_to_a_writer_with_one_batch_in_flight() {
+    let fairness = Fairness { paces_backlog: true, modest_bytes: 1000, ..Fairness::default() };
+    let mut rig = rig(fairness, |storage| {
+        (storage.journal.backlog_bytes_max, storage.journal.chunk_bytes_max) = (4 << 20, 64 << 10);
+    });
+    let (mut in_flight, mut sent) = ([vec![], vec![]], [0, 0]);
+    for ms in 0..2000 {
+        for (writer, depth) in [16, 1].into_iter().enumerate() {
+            in_flight[writer].retain(|&token| rig.answer(token).is_none());
+            while in_flight[writer].len() < depth {
+                in_flight[writer].push(send(&mut rig, BULK + writer as u64, 0, 20_000));
+                sent[writer] += u32::from(ms >= 1000);
+            }
+        }
+        // The journal gets one write in 5 ms.
+        let mut may_write = ms % 5 == 0;
+        while let Some(op) = rig.slow.pop_front() {
+            if matches!(op, DiskOp::Write { .. }) && !std::mem::take(&mut may_write) {
+                rig.slow.push_front(op);
+                break;
+            }
+            let event = rig.do_disk(op);
+            rig.handle(Input::Disk(event));
+        }
+        assert!(ms < 1000 || rig.shard.replicas.storage.unflushed_bytes() < 4 << 20, "at {ms} ms");
+        rig.after(Duration::from_millis(1));
+    }
+    assert!(sent[0] > 100 && sent[1] > sent[0] / 4, "{sent:?}");
+}
+
+#[test]
 fn only_the_producer_that_fills_the_memory_is_throttled() {
     let mut rig = rig(Fairness::default(), |storage| {
         storage.journal.backlog_bytes_max = 64 << 20;

@@ -45,6 +45,8 @@ pub(super) struct Following {
     acks: Vec<Slot>,
     /// Partitions whose acknowledgements are deferred because their stream has too many unsent bytes.
     deferred_acks: Map<ConnId, Vec<Slot>>,
+    /// The acknowledgements that were held for earlier journal writes have been released.
+    released: Marker,
     /// For logs that copy a compacted one, the checkpoint that says which tombstones they lack.
     removal_checkpoints: Map<Slot, u64>,
 }
@@ -87,6 +89,7 @@ impl Following {
             last_handle: 0,
             acks: Vec::new(),
             deferred_acks: Map::default(),
+            released: Marker(0),
             removal_checkpoints: Map::default(),
         }
     }

@@ -253,7 +253,8 @@ impl Following {
 
     /// Sends the acknowledgements that waited because the journal was behind.
     pub fn release_acks(&mut self, core: &ReplicationCore) {
-        for &(_, slot) in &core.after_flush {
+        for &(marker, slot) in core.after_flush.range((self.released, Slot(0))..) {
+            self.released = marker;
             self.schedule_ack(slot);
         }
     }
