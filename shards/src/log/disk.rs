@@ -383,6 +383,13 @@ pub enum DiskOp {
         /// Identifies the operation in its completion event.
         op: OpNo,
     },
+    /// Asks how many names the file of a segment has, and how large it is.
+    CountLinks {
+        /// Identifies the operation in its completion event.
+        op: OpNo,
+        /// One of the file's names.
+        segment: SegmentName,
+    },
 }
 
 /// The bulk that a disk is given at a time beside small durable appends, until a better figure is known.
@@ -474,6 +481,13 @@ pub enum DiskEvent {
         /// The partitions that have a folder on this node.
         result: Result<Vec<PartitionId>, DiskError>,
     },
+    /// The result of [`DiskOp::CountLinks`].
+    LinksCounted {
+        /// The number of the completed operation.
+        op: OpNo,
+        /// The number of the file's names, and its size in bytes.
+        result: Result<(u64, u64), DiskError>,
+    },
 }
 
 impl DiskEvent {
@@ -500,7 +514,8 @@ impl DiskEvent {
             | Self::Loaded { op, .. }
             | Self::Done { op, .. }
             | Self::FolderListed { op, .. }
-            | Self::FoldersListed { op, .. } => *op,
+            | Self::FoldersListed { op, .. }
+            | Self::LinksCounted { op, .. } => *op,
         }
     }
 }

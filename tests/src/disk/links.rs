@@ -30,6 +30,13 @@ impl SimDisk {
             .sum()
     }
 
+    pub(super) fn count_links(&self, segment: SegmentName) -> Result<(u64, u64), DiskError> {
+        let inode = self.folders.find(FileName::Segment(segment)).ok_or(DiskError::Missing)?.borrow();
+        let Some((_, shared)) = &inode.link else { return Ok((1, inode.len() as u64)) };
+        let in_journal = self.journals.values().filter(|other| Rc::ptr_eq(other, shared)).count();
+        Ok(((self.links_of(shared).len() + in_journal) as u64, shared.borrow().len()))
+    }
+
     pub(super) fn is_linked(&self, file: FileNo) -> bool {
         self.journals.get(&file).is_some_and(|shared| !self.links_of(shared).is_empty())
     }

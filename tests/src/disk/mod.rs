@@ -130,7 +130,10 @@ enum SimDiskOp {
         inode: Inode,
         position: u64,
         len: u32,
+        /// The segment whose batches the driver checks.
+        checks: Option<SegmentName>,
     },
+    CountLinks(SegmentName),
     /// A sync or read whose target file does not exist. The target is a segment or an index.
     Missing {
         is_sync: bool,
@@ -238,6 +241,7 @@ impl SimDisk {
             | DiskOp::Read { op, .. }
             | DiskOp::Load { op, .. }
             | DiskOp::ListFolder { op, .. }
+            | DiskOp::CountLinks { op, .. }
             | DiskOp::ListFolders { op } => (*op, read.clone()),
             DiskOp::Prepare { op, .. } => (*op, self.config.prepare.clone()),
         };
@@ -324,6 +328,7 @@ impl SimDisk {
             DiskOp::RemoveFolder { partition, .. } => SimDiskOp::RemoveFolder { partition },
             DiskOp::ListFolder { partition, .. } => SimDiskOp::ListFolder { partition },
             DiskOp::ListFolders { .. } => SimDiskOp::ListFolders,
+            DiskOp::CountLinks { segment, .. } => SimDiskOp::CountLinks(segment),
         };
         self.in_flight.insert(no, flying);
         let factor = self.faults.slow.max(1);
@@ -564,6 +569,9 @@ impl SimDisk {
                     files.map(|file| (file, size(file))).collect()
                 });
                 DiskEvent::FolderListed { op, result }
+            }
+            SimDiskOp::CountLinks(segment) => {
+                DiskEvent::LinksCounted { op, result: self.count_links(segment) }
             }
             SimDiskOp::ListFolders => {
                 let result = self.read_works().map(|()| self.folders.partitions());

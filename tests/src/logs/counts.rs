@@ -36,6 +36,7 @@ counts! {
     files_returned,
     adopted_reads,
     adopted_cuts,
+    links_counted,
     checkpoints,
     retained,
     compactions,

@@ -56,6 +56,7 @@ pub fn count(op: &DiskOp, counts: &mut Counts) {
             counts.segments_begun += u64::from(*position == 0 && name.generation == 0);
         }
         DiskOp::Link { .. } => counts.files_adopted += 1,
+        DiskOp::CountLinks { .. } => counts.links_counted += 1,
         DiskOp::Return { .. } => counts.files_returned += 1,
         DiskOp::Read { file: FileName::Segment(name), position: 1.., .. } if name.is_adopted() => {
             counts.adopted_reads += 1

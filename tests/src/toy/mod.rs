@@ -373,6 +373,7 @@ impl ToyShard {
             | DiskEvent::ListedWithLinks { .. }
             | DiskEvent::Done { .. }
             | DiskEvent::FolderListed { .. }
+            | DiskEvent::LinksCounted { .. }
             | DiskEvent::FoldersListed { .. } => unreachable!("the toy has a journal and nothing else"),
         }
     }

@@ -65,7 +65,7 @@ pub(super) struct Adoptions {
     /// that no log needs any more are removed from the queue lazily.
     adoptable_files: VecDeque<AdoptableFile>,
     /// The logs that dominated the most recently filled journal file. These logs postpone their segment writes,
-    /// expecting to reuse the next journal file as a segment.
+    /// expecting to reuse the next journal file as a segment. Ordered by slot.
     hot: Vec<Slot>,
     /// When the high-volume logs stop postponing their segment writes, unless the current journal file fills first.
     hot_until: Instant,
@@ -242,7 +242,7 @@ impl Adoptions {
         if log.segments.is_empty() || (!log.notes.is_empty() && log.early_start(u64::MAX).is_none()) {
             return copy_all;
         }
-        let may_wait = self.hot.contains(&slot) && backlog.has_room_to_wait(core);
+        let may_wait = self.hot.binary_search(&slot).is_ok() && backlog.has_room_to_wait(core);
         if first > self.full {
             return if may_wait { MoveMethod::Wait } else { copy_all };
         }
@@ -267,7 +267,14 @@ impl Adoptions {
         }
         // What was copied already would take its space twice.
         let left: u64 = unmoved_in(log, file).map(|batch| batch.bytes.len() as u64).sum();
-        if left < share / 4 * 3 { MoveMethod::Copy(end) } else { MoveMethod::Adopt(at) }
+        // So would a file whose other logs are gone.
+        let live: u64 =
+            shares.iter().filter(|share| core.logs.live(share.0).is_some()).map(|share| share.1).sum();
+        if left < share / 4 * 3 || live < core.config.journal.file_bytes / 2 {
+            MoveMethod::Copy(end)
+        } else {
+            MoveMethod::Adopt(at)
+        }
     }
 
     pub fn wait(&mut self, core: &mut StorageCore, agenda: &mut Agenda, slot: Slot) {
@@ -313,6 +320,7 @@ impl Adoptions {
         let work =
             SegmentMove { upto, end: segment.end, segment, is_new: true, index, in_flight, failed: None };
         agenda.moves.set_task(core, slot, LogTask::Move(work));
+        agenda.evacuator.on_share(core, segment.bytes);
         let parts = vec![layout.to_bytes()];
         core.issue(StorageOp::PutIndex(slot), |op| DiskOp::Put {
             op,

@@ -4,6 +4,7 @@
 use super::checkpoint_requests::CheckpointRequests;
 use super::compaction_schedule::CompactionSchedule;
 use super::core::StorageCore;
+use super::evacuation::Evacuator;
 use super::moves::MoveScheduler;
 use super::obsolete::{ObsoleteSegment, ObsoleteSegments};
 use super::retention::RetentionSchedule;
@@ -18,6 +19,7 @@ pub(super) struct Agenda {
     pub compactions: CompactionSchedule,
     pub checkpoint: CheckpointRequests,
     pub obsolete: ObsoleteSegments,
+    pub evacuator: Evacuator,
 }
 
 impl Agenda {
@@ -41,6 +43,7 @@ impl Agenda {
         self.retention.schedule(core, slot);
         self.rolls.schedule(core, slot);
         self.retention.check_soon(slot);
+        self.evacuator.on_log(core, slot);
         self.compactions.check_soon(core, slot);
     }
 

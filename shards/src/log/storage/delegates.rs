@@ -371,6 +371,7 @@ impl Storage {
     }
 
     fn rewrite_segment(&mut self, slot: Slot, range: Range<Offset>, keeps: bool) -> bool {
+        self.agenda.evacuator.give_way(self.core.now);
         let Some((job, is_busy)) = self.rewriter.plan(&mut self.core, &mut self.agenda, slot, range, keeps)
         else {
             return false;
@@ -390,6 +391,7 @@ impl Storage {
         range: Range<Offset>,
         epoch: LeaderEpoch,
     ) -> Option<FolderName> {
+        self.agenda.evacuator.give_way(self.core.now);
         self.rewriter.begin_set_aside(&self.core, slot, range, epoch)
     }
 
@@ -403,7 +405,7 @@ impl Storage {
 
     /// Gives the rewrite up. [`RepairEvent::Ended`](super::RepairEvent::Ended) follows once its files are removed.
     pub(crate) fn cancel_rewrite(&mut self) {
-        self.rewriter.cancel(&self.core)
+        self.rewriter.cancel_repair(&self.core)
     }
 
     /// Returns the log of the rewrite under way, and how much of it is done in percent.

@@ -37,6 +37,7 @@ pub(super) enum StorageOp {
     Recovery,
     Scrub,
     Rewrite,
+    CountLinks,
 }
 
 /// The current step in recycling a deleted segment's file as a journal file.

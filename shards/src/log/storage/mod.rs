@@ -16,7 +16,8 @@
 //! 3. A *checkpoint* makes the segment durable (`checkpoints.rs`). After that the journal no longer needs the batch.
 //!
 //! A high-volume log skips the write in stage 2 and hard-links a full journal file as a segment (`adoption.rs`,
-//! `recycling.rs`). The file may hold batches of other logs too, which reads of the segment skip.
+//! `recycling.rs`). The file may hold batches of other logs too, which reads of the segment skip. If most of
+//! those are deleted, the rest is copied out (`evacuation.rs`).
 //!
 //! A storage that repairs ([`Storage::repair`]) knows what each log lacks (`damage.rs`). Recovery (`recovery/`) and the
 //! scrubber (`scrub.rs`) find that out, and the damaged segments are written anew (`rewrites.rs`).
@@ -65,6 +66,7 @@ mod core;
 mod damage;
 mod delegates;
 mod disk_queue;
+mod evacuation;
 mod handoff;
 mod index;
 mod log;

@@ -1,7 +1,8 @@
 //! Writes one damaged segment at a time anew, and puts it in the place of the old one. The log's owner chooses the
 //! moment, and supplies the batches that the files lack.
 //!
-//! The same work sets committed records aside before a leader has them truncated.
+//! The same work sets committed records aside before a leader has them truncated, and evacuates adopted files. The
+//! owner hears nothing of an evacuation.
 
 use std::ops::Range;
 
@@ -38,6 +39,7 @@ struct RunningRewrite {
     job: SegmentRewrite,
     waits: RewriteWait,
     paused_until: Instant,
+    is_evacuation: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -138,10 +140,28 @@ impl Rewriter {
         Some(FolderName(partition))
     }
 
+    /// Begins to copy an adopted segment, unless the log's files are busy.
+    pub fn begin_evacuation(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        slot: Slot,
+        name: SegmentName,
+    ) {
+        if let Some((job, false)) = self.plan(core, agenda, slot, name.base..Offset(u64::MAX), true)
+            && job.replaces == Some(name)
+        {
+            tracing::debug!(partition = %name.partition, segment = %name, "copying a segment out of a mostly dead file");
+            self.begin(core, slot, job);
+            self.running.as_mut().expect("it has just begun").is_evacuation = true;
+        }
+    }
+
     pub fn begin(&mut self, core: &StorageCore, slot: Slot, job: SegmentRewrite) {
         assert!(self.running.is_none(), "one rewrite at a time");
+        let (waits, paused_until) = (RewriteWait::No, core.now);
         self.running =
-            Some(Box::new(RunningRewrite { slot, job, waits: RewriteWait::No, paused_until: core.now }));
+            Some(Box::new(RunningRewrite { slot, job, waits, paused_until, is_evacuation: false }));
     }
 
     /// Answers [`RepairEvent::Wanted`] with batches from the start of the range.
@@ -181,6 +201,13 @@ impl Rewriter {
         }
     }
 
+    /// Cancels the rewrite if the owner has begun it.
+    pub fn cancel_repair(&mut self, core: &StorageCore) {
+        if self.progress().is_some() {
+            self.cancel(core);
+        }
+    }
+
     /// Cancels the rewrite if `note` removes offsets that it needs.
     pub fn cancel_for(&mut self, core: &StorageCore, slot: Slot, note: Note) {
         let Some(rewriting) = self.running.as_ref().filter(|r| r.slot == slot) else { return };
@@ -195,10 +222,10 @@ impl Rewriter {
         }
     }
 
-    /// Returns the log of the rewrite under way, and how much of it is done in percent.
+    /// Returns the log of the owner's rewrite, and how much of it is done in percent.
     pub fn progress(&self) -> Option<(Slot, u8)> {
         let RunningRewrite { slot, job: SegmentRewrite { range, written, .. }, .. } =
-            self.running.as_deref()?;
+            self.running.as_deref().filter(|running| !running.is_evacuation)?;
         let share =
             u128::from(written.0 - range.start.0) * 100 / u128::from(range.end.0 - range.start.0).max(1);
         Some((*slot, u8::try_from(share).unwrap_or(100)))
@@ -227,6 +254,10 @@ impl Rewriter {
                 (rewriting.waits, rewriting.paused_until) =
                     (RewriteWait::ForDisk, now + time_for(todo.bytes() / 2, rate));
                 core.issue(StorageOp::Rewrite, |op| todo.into_op(op));
+            }
+            RewriteStep::Wants(_) if rewriting.is_evacuation => {
+                scrubber.check_segment(core, slot, rewriting.job.name.base);
+                self.cancel(core);
             }
             RewriteStep::Wants(range) => {
                 rewriting.waits = RewriteWait::ForBatches;
@@ -269,12 +300,17 @@ impl Rewriter {
         damages: &mut Damages,
         new: Option<SegmentMeta>,
     ) {
-        let RunningRewrite { slot, job, .. } = *self.running.take().expect("the caller saw it");
+        let RunningRewrite { slot, job, is_evacuation, .. } =
+            *self.running.take().expect("the caller saw it");
         // The owner hears of the end before it hears that the log is whole, and forgets its repair.
         let ended = RepairEvent::Ended { range: job.range, is_done: new.is_some() };
-        core.events.push_back(StorageEvent::Repair(slot, ended));
+        core.events.extend((!is_evacuation).then_some(StorageEvent::Repair(slot, ended)));
         if let Some(new) = new.filter(|_| Some(job.name.partition) == core.logs.partition(slot)) {
             replace_segment(core, agenda, damages, slot, job.replaces, new);
+        }
+        if is_evacuation && new.is_some() && agenda.evacuator.is_done() {
+            // Only a checkpoint frees the files.
+            agenda.checkpoint.want();
         }
         agenda.moves.resume_held(core);
         agenda.compactions.check_soon(core, slot);

@@ -126,6 +126,7 @@ impl Storage {
                 budget.step(&mut self.core, &mut self.backlog);
             }
             self.scrubber.step(&mut self.core, &mut self.agenda, &self.backlog, &mut self.damages, replicas);
+            self.advance_evacuation();
             self.rewriter.step(
                 &mut self.core,
                 &mut self.agenda,
@@ -187,7 +188,8 @@ impl Storage {
         ];
         let borrowing =
             self.budget.as_ref().and_then(|budget| budget.due()).filter(|_| self.core.is_running());
-        let repairs = [self.scrubber.due(&self.core), self.rewriter.due(), borrowing];
+        let evacuation = self.agenda.evacuator.due(&self.core).filter(|_| self.rewriter.slot().is_none());
+        let repairs = [self.scrubber.due(&self.core), self.rewriter.due(), evacuation, borrowing];
         let all = [journal, self.core.no_space_until(), turn, self.adoptions.due()].into_iter().chain(others);
         all.chain(repairs).flatten().min()
     }
@@ -333,6 +335,7 @@ impl Storage {
             }
             (StorageOp::Scrub, event) => scrubber.handle(core, agenda, damages, event),
             (StorageOp::Rewrite, event) => self.rewriter.handle(core, event),
+            (StorageOp::CountLinks, event) => agenda.evacuator.handle(event),
             (what, event) => unreachable!("{event:?} answers no operation of {what:?}"),
         }
     }
@@ -469,6 +472,16 @@ impl Storage {
         self.compactor.step(core, agenda, damages, scrubber, self.rewriter.slot(), replicas);
     }
 
+    fn advance_evacuation(&mut self) {
+        let Self { core, agenda, backlog, damages, rewriter, compactor, .. } = self;
+        if rewriter.slot().is_none()
+            && let Some((slot, name)) = agenda.evacuator.step(core, backlog, damages)
+            && !compactor.is_compacting(slot)
+        {
+            rewriter.begin_evacuation(core, agenda, slot, name);
+        }
+    }
+
     /// Advances the log start of all logs that exceed their limits on age or size.
     fn advance_log_starts(&mut self, replicas: &dyn ReplicationStateSource) {
         while let Some(NewStart { slot, lsn, start }) =
@@ -535,6 +548,7 @@ impl Storage {
             }
         }
         self.end_disputes(&placements);
+        self.core.logs.slots().for_each(|slot| self.agenda.evacuator.on_log(&self.core, slot));
         (report.logs, report.segments) = (self.core.logs.live_count() as u64, self.core.counts.segments);
         if self.core.salvages()
             && report.journal.files == 0

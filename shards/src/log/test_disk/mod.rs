@@ -111,6 +111,12 @@ where
             let own = files.iter().filter(|(name, _)| folder_of(**name) == Some(partition));
             DiskEvent::FolderListed { op, result: Ok(own.map(|(name, file)| (*name, size(file))).collect()) }
         }
+        DiskOp::CountLinks { op, segment } => {
+            let is_same = |name: &&FileName| matches!(name, FileName::Segment(it) if it.generation == segment.generation);
+            let found = files.get(&FileName::Segment(segment)).ok_or(DiskError::Missing);
+            let result = found.map(|file| (files.keys().filter(is_same).count() as u64, size(file)));
+            DiskEvent::LinksCounted { op, result }
+        }
         DiskOp::ListFolders { op } => {
             let folders: BTreeSet<PartitionId> = files.keys().copied().filter_map(folder_of).collect();
             DiskEvent::FoldersListed { op, result: Ok(folders.into_iter().collect()) }

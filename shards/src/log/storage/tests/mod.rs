@@ -4,6 +4,7 @@
 mod adoption;
 mod compaction;
 mod drops;
+mod evacuation;
 mod quiet;
 mod rig;
 mod rules;

@@ -71,8 +71,20 @@ fn parse(partition: PartitionId, name: &str) -> Option<FileName> {
     }
 }
 
+/// Finds the number of a file's names, and its size in bytes.
+pub(super) struct CountLinks {
+    pub path: PathBuf,
+    pub found: (u64, u64),
+}
+
+impl BlockingWork for CountLinks {
+    fn run(&mut self) -> io::Result<()> {
+        fs::metadata(&self.path).map(|file| self.found = (file.nlink(), file.len()))
+    }
+}
+
 /// Gives a file a name in the journal's folder, so that it can be overwritten. Fails with `EMLINK` if the file has
-/// another hard link, or not the expected size.
+/// another hard link or not the expected size, or if a socket still holds its pages.
 pub(super) struct ReuseFile {
     pub from: PathBuf,
     pub to: PathBuf,

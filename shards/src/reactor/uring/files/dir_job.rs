@@ -15,7 +15,7 @@ use rustix::fs::OFlags;
 
 use super::super::ring::{FileCall, PathAt, is_transient};
 use super::TEMPORARY;
-use super::blocking::{ListFolder, ListFolders, ReuseFile};
+use super::blocking::{CountLinks, ListFolder, ListFolders, ReuseFile};
 use super::gather::VectoredWrite;
 use super::journal::JournalDir;
 use super::partitions::PartitionsDir;
@@ -35,6 +35,7 @@ pub(super) enum DirTask {
     Remove { what: RemovalTarget, removal: FileRemoval, is_reported: bool },
     ListFolder(ListFolder),
     ListFolders(ListFolders),
+    CountLinks(CountLinks),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -147,6 +148,11 @@ impl DirJob {
         )
     }
 
+    pub fn count_links(op: OpNo, segment: SegmentName, partitions: &PartitionsDir) -> Self {
+        let path = partitions.path.join(FileName::Segment(segment).to_string());
+        Self::blocking(op, DirTask::CountLinks(CountLinks { path, found: (0, 0) }))
+    }
+
     pub fn lists(&self) -> bool {
         matches!(self.task, DirTask::ListFolder(_) | DirTask::ListFolders(_))
     }
@@ -159,7 +165,7 @@ impl DirJob {
     /// Whether this job is background work, which may be queued. Other jobs must start without delay, because the
     /// journal waits for them.
     pub fn is_slow(&self) -> bool {
-        matches!(self.task, DirTask::SyncFolder { .. } | DirTask::Remove { .. })
+        matches!(self.task, DirTask::SyncFolder { .. } | DirTask::Remove { .. } | DirTask::CountLinks(_))
     }
 
     /// Whether the current step is a flush.
@@ -207,6 +213,7 @@ impl DirJob {
             }
             DirTask::ListFolder(list) => FileCall::Run(list),
             DirTask::ListFolders(list) => FileCall::Run(list),
+            DirTask::CountLinks(count) => FileCall::Run(count),
         }
     }
 
@@ -302,6 +309,9 @@ impl DirJob {
             DirTask::ListFolder(list) => DiskEvent::FolderListed { op, result: result.map(|()| list.found) },
             DirTask::ListFolders(list) => {
                 DiskEvent::FoldersListed { op, result: result.map(|()| list.found) }
+            }
+            DirTask::CountLinks(count) => {
+                DiskEvent::LinksCounted { op, result: result.map(|()| count.found) }
             }
             DirTask::SyncFolder { .. } => DiskEvent::Synced { op, result },
             DirTask::Recycle { .. } => DiskEvent::Prepared { op, result },

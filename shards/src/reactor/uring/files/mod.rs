@@ -370,6 +370,9 @@ impl ShardFiles {
                 self.on_dir(ring, DirJob::list_folder(op, partition, &self.partitions))
             }
             DiskOp::ListFolders { op } => self.on_dir(ring, DirJob::list_folders(op, &self.partitions)),
+            DiskOp::CountLinks { op, segment } => {
+                self.on_dir(ring, DirJob::count_links(op, segment, &self.partitions))
+            }
         }
     }
 
@@ -533,6 +536,7 @@ impl ShardFiles {
             }
             DirTask::SyncFolder { .. }
             | DirTask::Link { .. }
+            | DirTask::CountLinks(_)
             | DirTask::ListFolder(_)
             | DirTask::ListFolders(_) => {}
             DirTask::Return { file, .. } => self.forget(ring, *file),

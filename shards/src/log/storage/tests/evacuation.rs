@@ -1,0 +1,101 @@
+//! Tests of copying the last segments out of adopted files.
+
+use super::adoption::{adopted, even_logs, rebuild};
+use super::rig::{Rig, partition};
+use crate::log::disk::FileName;
+
+/// Lets about `seconds` pass.
+fn idle(rig: &mut Rig, seconds: u64) {
+    for _ in 0..seconds * 10 {
+        rig.wait(100);
+        rig.settle();
+    }
+}
+
+fn with_survivors(survivors: u32) -> Rig {
+    let mut rig = even_logs(48, 1100);
+    (survivors..48).for_each(|index| rig.drop_log(index));
+    rig.rest();
+    assert!(adopted(&rig).len() >= 5 * survivors as usize);
+    rig
+}
+
+#[test]
+fn logs_that_outlive_most_others_keep_no_shared_file() {
+    for survivors in [1, 12] {
+        let mut rig = with_survivors(survivors);
+        idle(&mut rig, 55);
+        assert_eq!(adopted(&rig), []);
+        rig.check_contents();
+        rebuild(&mut rig);
+        rig.check_recovered();
+    }
+}
+
+#[test]
+fn files_that_are_still_well_used_are_kept() {
+    let mut rig = with_survivors(24);
+    let before = adopted(&rig);
+    idle(&mut rig, 200);
+    assert_eq!(adopted(&rig), before);
+}
+
+#[test]
+fn files_that_other_shards_still_use_are_kept_until_those_names_go() {
+    let mut rig = even_logs(48, 1100);
+    let of_others = |name: &FileName| matches!(name, FileName::Segment(it) if it.partition != partition(0));
+    let mut others = rig.disk.files.clone();
+    others.retain(|name, _| of_others(name));
+    let before = adopted(&rig);
+    (1..48).for_each(|index| rig.drop_log(index));
+    rig.rest();
+    rig.disk.files.extend(others);
+    idle(&mut rig, 200);
+    assert_eq!(adopted(&rig), before);
+    rig.disk.files.retain(|name, _| !of_others(name));
+    idle(&mut rig, 200);
+    assert_eq!(adopted(&rig), []);
+}
+
+#[test]
+fn a_power_cut_at_any_step_loses_nothing_and_the_work_goes_on() {
+    let mut rig = with_survivors(2);
+    for steps in 1..60 {
+        let before = rig.disk.done;
+        for _ in 0..1000 {
+            if rig.disk.done < before + steps && !rig.complete_one() {
+                rig.wait(100);
+            }
+        }
+        rig.crash(true);
+        rig.recover();
+        rig.check_recovered();
+    }
+    idle(&mut rig, 200);
+    assert_eq!(adopted(&rig), []);
+}
+
+#[test]
+fn a_damaged_segment_stays_for_its_repair() {
+    for repairs in [false, true] {
+        let mut rig = with_survivors(1);
+        if repairs {
+            rig.storage.repair(None);
+        }
+        let damaged = *adopted(&rig).last().unwrap();
+        rig.disk.files.get_mut(&FileName::Segment(damaged)).unwrap().content[64 * 1024..].fill(0);
+        idle(&mut rig, 200);
+        assert_eq!(adopted(&rig), [damaged]);
+    }
+}
+
+#[test]
+fn files_of_an_earlier_larger_size_are_evacuated_too() {
+    let mut rig = with_survivors(12);
+    rig.stop();
+    rig.config.journal.file_bytes /= 2;
+    rig.restart();
+    rig.recover();
+    idle(&mut rig, 200);
+    assert_eq!(adopted(&rig), []);
+}
