@@ -142,7 +142,7 @@ const IMPURE: [&[&str]; 19] = [
 ];
 
 /// The only files that may contain `unsafe`.
-const UNSAFE_FILES: [&str; 22] = [
+const UNSAFE_FILES: [&str; 24] = [
     "shards/src/reactor/glommio/eventfd.rs",
     "shards/src/reactor/uring/executor_shard.rs",
     "shards/src/reactor/uring/accept.rs",
@@ -152,9 +152,11 @@ const UNSAFE_FILES: [&str; 22] = [
     "shards/src/reactor/uring/files/file_job.rs",
     "shards/src/reactor/uring/files/mod.rs",
     "shards/src/reactor/uring/files/prepare.rs",
+    "shards/src/reactor/uring/files/read.rs",
     "shards/src/reactor/uring/files/removal.rs",
     "shards/src/reactor/uring/conn.rs",
     "shards/src/reactor/uring/mail_router.rs",
+    "shards/src/reactor/uring/pipes.rs",
     "shards/src/reactor/uring/ring/epoll.rs",
     "shards/src/reactor/uring/ring/file_threads.rs",
     "shards/src/reactor/uring/ring/mod.rs",

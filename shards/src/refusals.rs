@@ -31,9 +31,11 @@ pub enum Feature {
     RingWakes,
     /// io_uring as a whole. If refused, its setup fails with `EPERM`, as in a container.
     IoUring,
+    /// Pipes that take history from the page cache to a socket.
+    Pipes,
 }
 
-const NAMES: [(&str, Feature); 9] = [
+const NAMES: [(&str, Feature); 10] = [
     ("dontcache", Feature::Dontcache),
     ("direct-io", Feature::DirectIo),
     ("fallocate", Feature::Fallocate),
@@ -43,6 +45,7 @@ const NAMES: [(&str, Feature); 9] = [
     ("buffer-ring", Feature::BufferRing),
     ("ring-wakes", Feature::RingWakes),
     ("io-uring", Feature::IoUring),
+    ("pipes", Feature::Pipes),
 ];
 
 static REFUSED: LazyLock<Result<Vec<Feature>, String>> =

@@ -43,7 +43,11 @@ pub fn take<M: Machine>(
     for item in inbox.drain(..batch) {
         let input = match item {
             TurnInput::Input(input) => input,
-            TurnInput::Disk(op) => Input::Disk(disk.complete(op)),
+            TurnInput::Disk(op) => {
+                let (event, checked_len) = disk.complete_and_check(op);
+                checked_len.into_iter().for_each(|len| machine.on_read_checked(op, len));
+                Input::Disk(event)
+            }
         };
         see(&input);
         machine.handle(clock, input);

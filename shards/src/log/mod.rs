@@ -28,6 +28,8 @@ pub mod checkpoint;
 pub mod compaction;
 pub mod disk;
 pub mod journal;
+#[doc(hidden)]
+pub mod precheck;
 #[cfg(test)]
 mod random;
 pub mod reader;

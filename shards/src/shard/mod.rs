@@ -38,6 +38,7 @@ use crate::handoff::{HandoffReport, MovingClient, ShardPlacements};
 use crate::host::{GuestCompletion, GuestId, HostInput};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
 use crate::log::Note;
+use crate::log::disk::OpNo;
 use crate::log::journal::{JournalTruncation, OnDamage, RecoveryReport};
 use crate::log::storage::budgets::Budgets;
 use crate::log::storage::{RecoverySource, StorageConfig, StorageEvent, StorageReport};
@@ -105,6 +106,10 @@ pub trait Machine {
     fn on_certified(&mut self, conn: ConnId, certified: VerifiedCertificate) {
         self.on_certificate(conn, certified.certificate);
     }
+
+    /// Takes the [`checked_len`](crate::log::precheck::checked_len) of the read whose result is the next input.
+    #[doc(hidden)]
+    fn on_read_checked(&mut self, _: OpNo, _len: usize) {}
 
     /// Returns whether this listener carries an unframed byte stream. See [`Front::is_raw`].
     fn is_raw(&self, listener: u8) -> bool {
@@ -678,6 +683,10 @@ impl<F: Front> Machine for Shard<F> {
 
     fn on_certified(&mut self, conn: ConnId, certified: VerifiedCertificate) {
         self.certify(conn, certified);
+    }
+
+    fn on_read_checked(&mut self, op: OpNo, len: usize) {
+        self.replicas.storage.on_read_checked(op, len);
     }
 
     fn duplex(&self, listener: u8) -> Option<Duplex> {

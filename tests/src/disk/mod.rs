@@ -17,6 +17,7 @@ use highwater_shards::log::disk::{
 };
 
 use crate::rng::Rng;
+use highwater_shards::log::precheck;
 
 mod aside;
 mod crash_odds;
@@ -302,7 +303,11 @@ impl SimDisk {
             DiskOp::Read { file, position, len, .. } => {
                 in_folder(file)?;
                 match self.folders.find(file) {
-                    Some(inode) => SimDiskOp::Read { inode: Rc::clone(inode), position, len },
+                    Some(inode) => {
+                        // A real driver leaves small reads to the shard.
+                        let checks = precheck::segment_to_check(no, file).filter(|_| no.0 % 3 > 0);
+                        SimDiskOp::Read { inode: Rc::clone(inode), position, len, checks }
+                    }
                     None => SimDiskOp::Missing { is_sync: false },
                 }
             }
@@ -450,6 +455,16 @@ impl SimDisk {
         Ok(())
     }
 
+    /// Like [`Self::complete`]. For a read that the driver checks, it also returns the length that has passed.
+    pub fn complete_and_check(&mut self, op: OpNo) -> (DiskEvent, Option<usize>) {
+        let checks =
+            if let Some(SimDiskOp::Read { checks, .. }) = self.in_flight.get(&op) { *checks } else { None };
+        let event = self.complete(op);
+        let DiskEvent::Read { result: Ok(bytes), .. } = &event else { return (event, None) };
+        let checked_len = checks.map(|name| precheck::checked_len(name, bytes));
+        (event, checked_len)
+    }
+
     /// Completes a submitted operation and returns its result.
     ///
     /// Panics if `op` is not in flight. A crash cancels all operations in flight.
@@ -524,7 +539,7 @@ impl SimDisk {
                 }
                 DiskEvent::Synced { op, result }
             }
-            SimDiskOp::Read { inode, position, len } => {
+            SimDiskOp::Read { inode, position, len, .. } => {
                 let result = self.read_works().map(|()| inode.borrow().read(position, len));
                 DiskEvent::Read { op, result }
             }

@@ -74,10 +74,11 @@ pub(super) fn pick(
     name: SegmentName,
     extent: &ChunkExtent,
     runs: &[Bytes],
+    is_checked: bool,
     wanted: Range<u64>,
 ) -> Option<ExtentBatches> {
     let (mut position, mut is_at_frame, mut batches) = (extent.in_view.start, false, Vec::new());
-    scan_extent(name, extent, runs, |batch| {
+    scan_extent(name, extent, runs, is_checked, |batch| {
         let begins_at = position;
         position += (FRAME_HEADER_BYTES + batch.len()) as u64;
         is_at_frame |= begins_at == wanted.start;

@@ -9,7 +9,9 @@ use super::layout::{ChunkExtent, READ_BYTES_MAX};
 use crate::batch::BatchHeader;
 use crate::ids::Offset;
 use crate::log::disk::{SECTOR, SegmentName};
-use crate::log::journal::chunk::{ChunkEntryBody, ChunkHeader, EntryPlace, read_entry, salvage_entries_of};
+use crate::log::journal::chunk::{
+    ChunkEntryBody, ChunkHeader, EntryPlace, RecordCheck, read_entry, salvage_entries_of,
+};
 
 /// A cursor over one partition's batches in a write-ahead log file. The cursor moves chunk by chunk. A *chunk* is the
 /// data of one disk write.
@@ -45,12 +47,15 @@ impl ChunkScan {
         window: Bytes,
         mut found: impl FnMut(Range<u64>, &BatchHeader, Bytes),
     ) -> ChunkScanStop {
-        self.scan_entries(window, |chunk, _, header, batch| found(chunk, header, batch))
+        self.scan_entries(RecordCheck::Of(self.name.partition), window, |chunk, _, header, batch| {
+            found(chunk, header, batch)
+        })
     }
 
     /// Like [`Self::scan`], and also says where each batch's entry lies in its chunk.
     pub(super) fn scan_entries(
         &mut self,
+        check: RecordCheck,
         mut window: Bytes,
         mut found: impl FnMut(Range<u64>, EntryPlace, &BatchHeader, Bytes),
     ) -> ChunkScanStop {
@@ -63,7 +68,7 @@ impl ChunkScan {
                 return ChunkScanStop::Needs(header.len());
             }
             let chunk = window.split_to(header.len());
-            if !salvage_entries_of(Some(self.name.partition), &header, &chunk, &mut entries)
+            if !salvage_entries_of(check, &header, &chunk, &mut entries)
                 || entries.iter().any(|entry| entry.body == ChunkEntryBody::Damaged)
             {
                 return ChunkScanStop::NoChunk;
@@ -90,23 +95,25 @@ impl ChunkScan {
 }
 
 /// Checks an extent, whose bytes are `parts`, and calls `found` for each batch of the segment up to the first damage.
-/// Only an extent of whole chunks may come in several parts.
+/// Only an extent of whole chunks may come in several parts. `is_checked` says that the driver has checked the records.
 pub(super) fn scan_extent(
     name: SegmentName,
     extent: &ChunkExtent,
     parts: &[Bytes],
+    is_checked: bool,
     mut found: impl FnMut(Bytes),
 ) {
+    let check = if is_checked { RecordCheck::None } else { RecordCheck::Of(name.partition) };
     let mut next = extent.offsets.start;
     let (Some(mut crc), [run]) = (extent.crc_before, parts) else {
         let mut scan = ChunkScan { name, position: extent.in_file.start, next };
         for part in parts {
-            scan.scan(part.clone(), |_, _, batch| found(batch));
+            scan.scan_entries(check, part.clone(), |_, _, _, batch| found(batch));
         }
         return;
     };
     let mut position = 0;
-    while let Some((entry, len)) = read_entry(&run[position..], position, &mut crc, Some(name.partition)) {
+    while let Some((entry, len)) = read_entry(&run[position..], position, &mut crc, check) {
         position += len;
         if let ChunkEntryBody::Batch { header, at } = entry.body
             && entry.partition == name.partition

@@ -23,6 +23,7 @@ use super::scan::{ChunkScan, ChunkScanStop, scan_extent};
 use crate::batch;
 use crate::ids::Map;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, OpNo, SegmentName};
+use crate::log::journal::chunk::RecordCheck;
 use crate::log::reader::WindowContent;
 use crate::log::segment::format::{Seed, SegmentHeader, put_frame_header};
 use crate::log::segment::index::INTERVAL_BYTES;
@@ -160,9 +161,10 @@ impl AdoptedReads {
     }
 
     /// Handles a disk completion, and resumes the request that was waiting for it. If no request was waiting, returns
-    /// `event` unchanged.
-    pub fn handle(&mut self, event: DiskEvent, wall_ms: i64) -> AdoptedReadStep {
+    /// `event` unchanged. The driver has checked the first `checked_len` bytes of a read.
+    pub fn handle(&mut self, event: DiskEvent, checked_len: usize, wall_ms: i64) -> AdoptedReadStep {
         let DiskEvent::Read { op, result } = event else { return AdoptedReadStep::Done(event) };
+        let is_checked = result.as_ref().is_ok_and(|bytes| checked_len > 0 && checked_len == bytes.len());
         match (self.reads.remove(&op), result) {
             (Some((read, ViewDiskRead::Layout { len })), result) => {
                 self.on_layout(read, len, result, wall_ms)
@@ -171,10 +173,10 @@ impl AdoptedReads {
                 self.on_scan(read, scan, layout, len, window)
             }
             (Some((read, ViewDiskRead::Extent(layout, extent))), Ok(chunks)) => {
-                self.on_extent(read, layout, &extent, chunks)
+                self.on_extent(read, layout, &extent, chunks, is_checked)
             }
             (Some((read, ViewDiskRead::Chunks(layout, extent, runs))), Ok(rest)) => {
-                self.on_chunks(read, layout, &extent, runs, rest)
+                self.on_chunks(read, layout, &extent, runs, rest, is_checked)
             }
             (_, result) => AdoptedReadStep::Done(DiskEvent::Read { op, result }),
         }
@@ -230,9 +232,16 @@ impl AdoptedReads {
         window: Bytes,
     ) -> AdoptedReadStep {
         let is_last = window.len() < len as usize;
-        let stopped = scan.scan_entries(window, |chunk, place, header, batch| {
-            layout.push(chunk, place, header.offsets(), batch.len(), batch::max_timestamp_ms(header, &batch));
-        });
+        let stopped =
+            scan.scan_entries(RecordCheck::Of(read.name.partition), window, |chunk, place, header, batch| {
+                layout.push(
+                    chunk,
+                    place,
+                    header.offsets(),
+                    batch.len(),
+                    batch::max_timestamp_ms(header, &batch),
+                );
+            });
         if let ChunkScanStop::Needs(need) = stopped
             && !is_last
         {
@@ -264,10 +273,11 @@ impl AdoptedReads {
         layout: Arc<Layout>,
         extent: &ChunkExtent,
         chunks: Bytes,
+        is_checked: bool,
     ) -> AdoptedReadStep {
         let len = (extent.in_view.end - extent.in_view.start) as usize;
         let (mut frames, seed) = (BytesMut::with_capacity(len), Seed::of_segment(&read.name));
-        scan_extent(read.name, extent, &[chunks], |batch| {
+        scan_extent(read.name, extent, &[chunks], is_checked, |batch| {
             put_frame_header(&mut frames, seed, &batch);
             frames.put_slice(&batch);
         });
@@ -295,16 +305,17 @@ impl AdoptedReads {
         extent: &ChunkExtent,
         mut runs: Vec<Bytes>,
         rest: Bytes,
+        is_rest_checked: bool,
     ) -> AdoptedReadStep {
         let (rest_at, is_all_read) = (extent.in_file.start + len_of(&runs), runs.is_empty());
         runs.extend(Some(rest.clone()).filter(|rest| !rest.is_empty()));
         let Some(ExtentBatches { content, is_copy }) =
-            chunks::pick(read.name, extent, &runs, read.position..read.end)
+            chunks::pick(read.name, extent, &runs, is_all_read && is_rest_checked, read.position..read.end)
         else {
             read.is_window = false;
             self.chunks.forget(read.name);
             return if is_all_read {
-                self.on_extent(read, layout, extent, rest)
+                self.on_extent(read, layout, extent, rest, false)
             } else {
                 self.go_on(read, layout)
             };
@@ -344,7 +355,7 @@ impl AdoptedReads {
                 if extent.in_file.start + len_of(&runs) < extent.in_file.end {
                     return self.issue(read, ViewDiskRead::Chunks(layout, extent, runs));
                 }
-                return self.on_chunks(read, layout, &extent, runs, Bytes::new());
+                return self.on_chunks(read, layout, &extent, runs, Bytes::new(), false);
             }
             let holds = |(name, start, frames): &&(SegmentName, u64, Bytes)| {
                 *name == read.name && (*start..start + frames.len() as u64).contains(&read.position)

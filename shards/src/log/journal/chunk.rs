@@ -356,12 +356,21 @@ pub(in crate::log) fn salvage_entries(
     chunk: &[u8],
     entries: &mut Vec<ChunkEntry>,
 ) -> bool {
-    salvage_entries_of(None, header, chunk, entries)
+    salvage_entries_of(RecordCheck::All, header, chunk, entries)
 }
 
-/// Like [`salvage_entries`]. If `only` names a partition, the records of all others are not checked.
+/// Whose records are checked when entries are parsed. Headers always are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::log) enum RecordCheck {
+    All,
+    Of(PartitionId),
+    /// [`sound_entries_len`] has checked those that matter.
+    None,
+}
+
+/// Like [`salvage_entries`], but checks `only` these records.
 pub(in crate::log) fn salvage_entries_of(
-    only: Option<PartitionId>,
+    only: RecordCheck,
     header: &ChunkHeader,
     chunk: &[u8],
     entries: &mut Vec<ChunkEntry>,
@@ -383,18 +392,38 @@ pub(in crate::log) fn salvage_entries_of(
     crc == header.last_crc && entries.len() == header.entries as usize
 }
 
+/// Returns an entry's kind, the length of its body, and its partition.
+fn entry_fields(header: &[u8; ENTRY_HEADER_BYTES]) -> (u8, usize, PartitionId) {
+    let word = |at: usize| u32::from_be_bytes(header[at..at + 4].try_into().expect("four bytes"));
+    let topic = TopicId::from_bytes(header[16..].try_into().expect("sixteen bytes"));
+    (header[4], word(8) as usize, PartitionId { topic, index: PartitionIndex(word(12)) })
+}
+
+/// Returns the length of the whole entries at the front of `bytes` in which each batch of `partition` passes its CRC.
+/// Their headers are believed: [`read_entry`] takes the same steps, and checks those.
+pub(in crate::log) fn sound_entries_len(partition: PartitionId, bytes: &[u8]) -> usize {
+    let mut rest = bytes;
+    while let Some((header, behind)) = rest.split_first_chunk()
+        && let (kind, len, of) = entry_fields(header)
+        && let Some((body, behind)) = behind.split_at_checked(len)
+        && (kind != KIND_BATCH || of != partition || batch::check_crc(body))
+    {
+        rest = behind;
+    }
+    bytes.len() - rest.len()
+}
+
 /// Parses the entry at the start of `bytes`. Returns `(entry, length in bytes)`, or `None` if the entry is damaged.
 /// `at` is the entry's position in its chunk. `crc` holds the previous entry's CRC, and is updated to this entry's CRC.
 pub(in crate::log) fn read_entry(
     bytes: &[u8],
     at: usize,
     crc: &mut u32,
-    only: Option<PartitionId>,
+    only: RecordCheck,
 ) -> Option<(ChunkEntry, usize)> {
     let place = EntryPlace { at: u32::try_from(at).ok()?, crc_before: *crc };
     let h: &[u8; ENTRY_HEADER_BYTES] = bytes.first_chunk()?;
-    let word = |at: usize| u32::from_be_bytes(h[at..at + 4].try_into().expect("four bytes"));
-    let (stored, kind, len) = (word(0), h[4], word(8) as usize);
+    let (stored, (kind, len, partition)) = (u32::from_be_bytes([h[0], h[1], h[2], h[3]]), entry_fields(h));
     let covered_len = if kind == KIND_BATCH { BATCH_COVERED_BYTES } else { NOTE_BYTES };
     let mut covered = [0; BATCH_COVERED_BYTES];
     let covered = &mut covered[..covered_len];
@@ -405,11 +434,8 @@ pub(in crate::log) fn read_entry(
         return None;
     }
     let body = bytes[ENTRY_HEADER_BYTES..].get(..len)?;
-    let partition = PartitionId {
-        topic: TopicId::from_bytes(h[16..].try_into().expect("sixteen bytes")),
-        index: PartitionIndex(word(12)),
-    };
-    let is_whole = || only.is_some_and(|only| only != partition) || batch::check_crc(body);
+    let is_whole =
+        || ![RecordCheck::All, RecordCheck::Of(partition)].contains(&only) || batch::check_crc(body);
     let body = match kind {
         KIND_BATCH => match batch::parse_header(body) {
             Ok(header) if header.len as usize == len && header.base().is_some() && is_whole() => {

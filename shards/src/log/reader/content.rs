@@ -1,7 +1,7 @@
 //! The content of a window, and a scan over its frames. This module does no I/O.
 //!
-//! Batches are checked when their window arrives. The bytes are in the processor's cache then, no consumer waits for a
-//! prefetched window, and all its readers share one check.
+//! Batches are checked when their window arrives, unless the driver has done so. The bytes are in the processor's cache
+//! then, no consumer waits for a prefetched window, and all its readers share one check.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,9 +36,10 @@ struct BatchSpan {
 }
 
 impl WindowContent {
-    /// Checks the frames at the front of a part of a segment.
-    pub(super) fn check(seed: Seed, bytes: Bytes) -> Self {
-        let mut scanner = Scanner::new(seed, FrameCheckLevel::All, &bytes, 0, bytes.len() as u64);
+    /// Checks the frames at the front of a part of a segment, behind the first `checked` bytes.
+    pub(super) fn check(seed: Seed, bytes: Bytes, checked: usize) -> Self {
+        let (rest, len) = (&bytes[checked..], bytes.len() as u64);
+        let mut scanner = Scanner::new(seed, FrameCheckLevel::All, rest, checked as u64, len);
         for _ in 0..BATCHES_MAX {
             let ScanResult::Frame(_) = scanner.scan() else { break };
         }

@@ -299,7 +299,8 @@ enum DiskFetchTarget {
 
 /// The result of a disk read.
 enum DiskFetchData<'a> {
-    Bytes(&'a Bytes),
+    /// The bytes, and how many of them the driver has checked.
+    Bytes(&'a Bytes, usize),
     /// Batches of an adopted segment, which may be fewer than were asked for.
     Checked(WindowContent),
 }
@@ -426,6 +427,11 @@ impl Reader {
 
     /// Handles a disk event. Returns `true` if the event completes one of this reader's disk reads.
     pub fn handle(&mut self, now: Instant, event: &DiskEvent) -> bool {
+        self.handle_prechecked(now, event, 0)
+    }
+
+    /// Like [`Self::handle`], for a read of which the driver has checked the first `checked_len` bytes.
+    pub(super) fn handle_prechecked(&mut self, now: Instant, event: &DiskEvent, checked_len: usize) -> bool {
         let DiskEvent::Read { op, result } = event else { return false };
         // A completion means that a new turn has begun.
         self.turn.1 = 0;
@@ -434,11 +440,10 @@ impl Reader {
         };
         match fetch.what {
             DiskFetchTarget::Window(place) => {
-                self.on_window(
-                    place,
-                    fetch.serial,
-                    result.as_ref().map(DiskFetchData::Bytes).map_err(|error| *error),
-                );
+                // The driver has seen an adopted file, and these bytes are its view.
+                let checked_len = if place.0.is_adopted() { 0 } else { checked_len };
+                let data = result.as_ref().map(|bytes| DiskFetchData::Bytes(bytes, checked_len));
+                self.on_window(place, fetch.serial, data.map_err(|error| *error));
             }
             DiskFetchTarget::Index(name, segment_bytes) => {
                 self.on_index(name, fetch.serial, segment_bytes, result)
@@ -659,9 +664,12 @@ impl Reader {
         match result {
             Ok(arrived) => {
                 let (kept, is_short) = match arrived {
-                    DiskFetchData::Bytes(bytes) => {
+                    DiskFetchData::Bytes(bytes, checked_len) => {
                         let kept = bytes.slice(..bytes.len().min(len));
-                        (WindowContent::check(Seed::of_segment(&place.0), kept), bytes.len() < len)
+                        (
+                            WindowContent::check(Seed::of_segment(&place.0), kept, checked_len),
+                            bytes.len() < len,
+                        )
                     }
                     DiskFetchData::Checked(content) => (content, false),
                 };

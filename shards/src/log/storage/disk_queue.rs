@@ -57,6 +57,8 @@ pub(super) struct DiskQueue {
     /// Follow-up disk reads that are ready to be issued. One read of a segment can take several disk reads if the
     /// segment is a hard-linked journal file.
     view_reads: VecDeque<DiskOp>,
+    /// The read whose result comes next, and how many of its bytes the driver has checked.
+    pub checked: Option<(OpNo, usize)>,
 }
 
 impl DiskQueue {
@@ -67,6 +69,7 @@ impl DiskQueue {
             ops: VecDeque::new(),
             adopted_reads: AdoptedReads::new(config.reader.read_bytes, config.reader.ahead_bytes_max / 4),
             view_reads: VecDeque::new(),
+            checked: None,
         }
     }
 
@@ -122,8 +125,8 @@ impl DiskQueue {
     }
 
     /// The counterpart of [`Self::translate`] for a result.
-    pub fn translate_back(&mut self, event: DiskEvent, wall_ms: i64) -> AdoptedReadStep {
-        self.adopted_reads.handle(event, wall_ms)
+    pub fn translate_back(&mut self, event: DiskEvent, checked_len: usize, wall_ms: i64) -> AdoptedReadStep {
+        self.adopted_reads.handle(event, checked_len, wall_ms)
     }
 
     pub fn push_view_read(&mut self, op: DiskOp) {

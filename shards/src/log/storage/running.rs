@@ -23,13 +23,21 @@ use crate::log::{FatalReason, Note, Slot};
 use crate::time::Instant;
 
 impl Storage {
+    /// Takes the [`checked_len`](crate::log::precheck::checked_len) of the read whose result is handled next.
+    #[doc(hidden)]
+    pub fn on_read_checked(&mut self, op: OpNo, len: usize) {
+        self.core.io.checked = Some((op, len));
+    }
+
     /// Handles the result of a disk operation.
     pub fn handle(&mut self, now: Instant, event: DiskEvent) {
         self.core.now = now;
         if self.core.is_over() {
             return;
         }
-        let event = match self.core.io.translate_back(event, self.core.wall_ms()) {
+        let checked_len =
+            self.core.io.checked.take().filter(|(op, _)| *op == event.op()).map_or(0, |(_, len)| len);
+        let event = match self.core.io.translate_back(event, checked_len, self.core.wall_ms()) {
             AdoptedReadStep::Disk(op) => return self.core.io.push_view_read(op),
             AdoptedReadStep::Checked(op, content) => return self.on_checked(op, content),
             AdoptedReadStep::Done(event) => event,
@@ -44,7 +52,7 @@ impl Storage {
         } else if let Some(what) = self.core.io.complete(event.op()) {
             self.on_done(what, event);
         } else if !self.compactor.handle(&event) {
-            self.core.reader.handle(now, &event);
+            self.core.reader.handle_prechecked(now, &event, checked_len);
         }
         self.process_events();
     }

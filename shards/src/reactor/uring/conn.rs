@@ -17,6 +17,7 @@ use std::os::fd::{AsFd as _, AsRawFd, OwnedFd};
 
 use bytes::Bytes;
 
+use super::pipes::PipedWindows;
 use super::receive_budget::ReceiveBudget;
 use super::ring::{CompletionKind, CompletionTag, Ring, RingOp, SLOT_BITS, SocketCall, share_of_turn};
 use super::send::SendQueue;
@@ -386,17 +387,17 @@ impl SocketConn {
     /// Returns the number of bytes to report as sent:
     /// - Without TLS: the bytes that this call sent directly.
     /// - With TLS: the plaintext bytes whose ciphertext is now fully sent, and that were not reported before.
-    pub fn start_send(&mut self, ring: &mut Ring, may_at_once: bool) -> usize {
+    pub fn start_send(&mut self, ring: &mut Ring, pipes: &mut PipedWindows, may_at_once: bool) -> usize {
         let tag = self.tag(CompletionKind::Send);
         let socket = self.socket.as_fd();
-        let taken = self.send.start(ring, socket, tag, may_at_once);
+        let taken = self.send.start(ring, pipes, socket, tag, may_at_once);
         let Some(tls) = &mut self.tls else { return taken };
         let mut plain = 0;
         while self.send.is_done() && self.closing.is_none_or(|closing| closing.flush) {
             plain += tls.sending;
             let Some(records) = tls.encrypt(self.closing.is_some()) else { break };
             self.send.push([records]);
-            self.send.start(ring, socket, tag, may_at_once);
+            self.send.start(ring, pipes, socket, tag, may_at_once);
         }
         if tls.are_keys_exhausted {
             // The next receive finds the end of the stream and closes the connection.

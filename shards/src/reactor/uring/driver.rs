@@ -37,6 +37,7 @@ use super::turns::{TurnMeter, is_spent};
 use crate::front::{CloseReason, Front as _};
 use crate::handoff::{HandoffReport, Mail, MovingClient};
 use crate::ids::{ConnId, ShardId};
+use crate::log::disk::DiskEvent;
 use crate::mail::{FromControl, ShardMail, ToControl};
 use crate::reactor::clock;
 use crate::reactor::handover::ToDriver;
@@ -216,6 +217,7 @@ impl<M: Machine> ShardDriver<M> {
             self.reap(now);
         }
         self.links.on_time(&mut self.ring, now);
+        self.files.wants_pipes = self.links.pipes.are_wanted(now);
         for round in 0..ROUNDS {
             self.feed(now, round == 0);
             self.files.set_urgent_until(self.machine.hurried_until());
@@ -305,6 +307,14 @@ impl<M: Machine> ShardDriver<M> {
     fn feed(&mut self, now: Instant, is_first: bool) {
         self.turns.work.disk_results += self.files.events.len();
         for event in self.files.events.drain(..) {
+            if self.files.checks.front().is_some_and(|(op, _)| *op == event.op())
+                && let Some((op, check)) = self.files.checks.pop_front()
+            {
+                self.machine.on_read_checked(op, check.checked_len);
+                if let (Some(pipe), DiskEvent::Read { result: Ok(bytes), .. }) = (check.pipe, &event) {
+                    self.links.pipes.add(now, pipe, bytes.slice(..check.checked_len));
+                }
+            }
             self.machine.handle(now, Input::Disk(event));
         }
         let mut stop = false;
@@ -537,6 +547,7 @@ impl<M: Machine> ShardDriver<M> {
             self.mail_router.flush(&mut self.ring);
             self.links.events.clear();
             self.files.events.clear();
+            self.files.checks.clear();
             let open = (self.links.open(), self.files.in_flight());
             let done = open == (0, 0) && !self.eventfd_armed && !self.listeners.in_flight();
             let now = clock::now();
@@ -590,6 +601,7 @@ impl<M: Machine> ShardDriver<M> {
             ("receives_bulk", links.bulk),
             ("sends", links.sends),
             ("sends_by_ring", links.ring_sends),
+            ("sent_bytes_spliced", self.links.pipes.sent_bytes),
             ("disk_writes", files.writes),
             ("disk_syncs", files.syncs),
             ("disk_reads", files.reads),

@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use crate::front::{ClientCertificate, Duplex, DuplexEvent, VerifiedCertificate};
 use crate::handoff::MovingClient;
 use crate::ids::{ConnId, ShardId};
+use crate::log::disk::OpNo;
 use crate::observation::Observation;
 use crate::shard::{Input, Machine, Output};
 use crate::time::Instant;
@@ -88,6 +89,10 @@ impl<M: Machine> Machine for GuardedMachine<M> {
 
     fn on_certified(&mut self, conn: ConnId, certified: VerifiedCertificate) {
         self.with_mut(|machine| machine.on_certified(conn, certified));
+    }
+
+    fn on_read_checked(&mut self, op: OpNo, len: usize) {
+        self.with_mut(|machine| machine.on_read_checked(op, len));
     }
 
     fn is_raw(&self, listener: u8) -> bool {

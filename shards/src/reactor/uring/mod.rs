@@ -5,6 +5,7 @@
 //! - `ring` submits operations to the kernel and reaps their completions, through io_uring or epoll.
 //! - `accept`, `links`, `conn`, `tls` and `send` handle connections to clients and to shards of other nodes.
 //! - `receive_budget` bounds the memory of large requests.
+//! - `pipes` takes history from the page cache to sockets.
 //! - `files` does the I/O on journal files and segments.
 //! - `mail_router` passes messages between cores.
 //! - `spin` decides when to spin before sleeping.
@@ -26,6 +27,7 @@ mod files;
 mod guarded;
 mod links;
 mod mail_router;
+mod pipes;
 mod receive_budget;
 mod ring;
 mod send;

@@ -16,7 +16,7 @@
 //! The kernel copies a send on this core, and nothing else runs meanwhile. So much is sent in pieces, one in each
 //! iteration, and the connections share a budget ([`share_of_turn`]).
 //!
-//! Zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each send costs a second
+//! History whose pages wait in a pipe is spliced (`pipes.rs`). Other zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each send costs a second
 //! completion.
 
 #![expect(unsafe_code, reason = "driver: message headers carry raw addresses")]
@@ -26,6 +26,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use bytes::{Buf, Bytes};
 
+use super::pipes::PipedWindows;
 use super::ring::{CompletionTag, Ring, RingOp, SocketCall, share_of_turn};
 
 /// Maximum number of parts in one send. This is the kernel's limit, IOV_MAX.
@@ -85,14 +86,29 @@ impl SendQueue {
     pub fn start(
         &mut self,
         ring: &mut Ring,
+        pipes: &mut PipedWindows,
         socket: BorrowedFd<'_>,
         tag: CompletionTag,
         may_at_once: bool,
     ) -> usize {
         let mut taken = 0;
         while !self.in_flight {
+            let mut may_at_once = may_at_once;
             if self.sending.is_empty() {
-                self.load(share_of_turn(ring.send_bytes));
+                let mut room = share_of_turn(ring.send_bytes);
+                if let Some(part) = self.waiting.front_mut().filter(|part| pipes.holds(part)) {
+                    // A splice costs about half as much as a copy.
+                    let spliced = pipes.send(part, 2 * room, socket);
+                    (taken, ring.send_bytes) = (taken + spliced, ring.send_bytes + spliced / 2);
+                    part.advance(spliced);
+                    if part.is_empty() {
+                        self.waiting.pop_front();
+                        continue;
+                    }
+                    // The socket is full, or the turn is over. A small send through the ring waits for both.
+                    (room, may_at_once) = (1, false);
+                }
+                self.load(room, pipes);
             }
             if self.sending.is_empty() {
                 break;
@@ -140,9 +156,10 @@ impl SendQueue {
 
     /// Moves about `room` bytes from the queue to `self.flying`, which holds the data for the next send. Adjacent small
     /// buffers are merged into one.
-    fn load(&mut self, mut room: usize) {
+    fn load(&mut self, mut room: usize, pipes: &PipedWindows) {
         while self.sending.len() < PARTS_MAX
             && room > 0
+            && (self.sending.is_empty() || !self.waiting.front().is_some_and(|part| pipes.holds(part)))
             && let Some(mut part) = self.waiting.pop_front()
         {
             // A small remainder is not worth a send of its own.
@@ -216,7 +233,9 @@ mod tests {
     use std::os::fd::{AsFd, OwnedFd};
     use std::os::unix::net::UnixStream;
 
-    use super::super::ring::{CompletionKind, KernelUse, RingWait, SleepMode};
+    use super::super::files::FileRemoval;
+    use super::super::pipes::tests::piped_file;
+    use super::super::ring::{BlockingWork as _, CompletionKind, KernelUse, RingWait, SleepMode};
     use super::*;
 
     fn part(len: usize, byte: u8) -> Bytes {
@@ -228,7 +247,7 @@ mod tests {
         let mut q = SendQueue::default();
         let large = part(SMALL_PART_BYTES, 3);
         q.push(vec![part(10, 1), part(20, 2), Bytes::new(), large.clone(), part(5, 4), large.clone()]);
-        q.load(usize::MAX);
+        q.load(usize::MAX, &PipedWindows::default());
         let lens: Vec<usize> = q.sending.iter().map(Bytes::len).collect();
         assert_eq!(lens, [30, SMALL_PART_BYTES, 5, SMALL_PART_BYTES]);
         assert_eq!(q.sending[1].as_ptr(), large.as_ptr(), "not copied");
@@ -239,12 +258,12 @@ mod tests {
     fn a_run_ends_at_its_bound_and_an_operation_at_its_parts() {
         let mut q = SendQueue::default();
         q.push(vec![part(SMALL_PART_BYTES - 1, 1); 40]);
-        q.load(usize::MAX);
+        q.load(usize::MAX, &PipedWindows::default());
         assert!(q.sending.iter().all(|p| p.len() <= COALESCED_BYTES_MAX));
         assert_eq!(q.sending.iter().map(Bytes::len).sum::<usize>(), 40 * (SMALL_PART_BYTES - 1));
         let mut q = SendQueue::default();
         q.push(vec![part(SMALL_PART_BYTES, 1); PARTS_MAX + 7]);
-        q.load(usize::MAX);
+        q.load(usize::MAX, &PipedWindows::default());
         assert_eq!((q.sending.len(), q.waiting.len()), (PARTS_MAX, 7));
     }
 
@@ -252,7 +271,7 @@ mod tests {
     fn a_short_send_leaves_the_rest_in_order() {
         let mut q = SendQueue::default();
         q.push(vec![part(SMALL_PART_BYTES, 1), part(SMALL_PART_BYTES, 2), part(SMALL_PART_BYTES, 3)]);
-        q.load(usize::MAX);
+        q.load(usize::MAX, &PipedWindows::default());
         q.in_flight = true;
         q.on_completion(SMALL_PART_BYTES + 1);
         assert!(!q.is_done());
@@ -270,6 +289,7 @@ mod tests {
         near: OwnedFd,
         far: OwnedFd,
         queue: SendQueue,
+        pipes: PipedWindows,
     }
 
     impl Wire {
@@ -296,11 +316,11 @@ mod tests {
             )
             .or_else(|_| Ring::epoll(KernelUse::Newest, None))
             .unwrap();
-            Self { ring, near, far, queue: SendQueue::default() }
+            Self { ring, near, far, queue: SendQueue::default(), pipes: PipedWindows::default() }
         }
 
         fn start(&mut self) -> usize {
-            self.queue.start(&mut self.ring, self.near.as_fd(), TAG, true)
+            self.queue.start(&mut self.ring, &mut self.pipes, self.near.as_fd(), TAG, true)
         }
 
         fn read(&self, len: usize) -> Vec<u8> {
@@ -344,7 +364,11 @@ mod tests {
         assert_eq!(wire.complete(), DIRECT_SEND_BYTES_MAX as i32 + 1);
         assert!(wire.queue.is_done());
         wire.queue.push(vec![part(10, 6)]);
-        assert_eq!(wire.queue.start(&mut wire.ring, wire.near.as_fd(), TAG, false), 0, "one of many");
+        assert_eq!(
+            wire.queue.start(&mut wire.ring, &mut wire.pipes, wire.near.as_fd(), TAG, false),
+            0,
+            "one of many"
+        );
         assert_eq!(wire.complete(), 10);
     }
 
@@ -355,7 +379,7 @@ mod tests {
         let sockets = [(); 6].map(|()| wire.near.try_clone().unwrap());
         for ((slot, queue), socket) in (0..).zip(&mut queues).zip(&sockets) {
             queue.push(vec![part(10, 1), part(8 * share_of_turn(0), 2)]);
-            queue.start(&mut wire.ring, socket.as_fd(), CompletionTag { slot, ..TAG }, true);
+            queue.start(&mut wire.ring, &mut wire.pipes, socket.as_fd(), CompletionTag { slot, ..TAG }, true);
         }
         let kib = |parts: &VecDeque<Bytes>| parts.iter().map(Bytes::len).sum::<usize>() / 1024;
         assert_eq!(queues.each_ref().map(|queue| kib(&queue.sending)), [512, 256, 128, 64, 64, 64]);
@@ -391,6 +415,34 @@ mod tests {
             rustix::net::shutdown(&wire.near, rustix::net::Shutdown::Write).unwrap();
             assert!(reader.join().unwrap() == expected);
         });
+    }
+
+    #[test]
+    fn piped_parts_arrive_in_order_through_a_full_socket_and_outlive_their_file() {
+        let mut wire = Wire::tcp();
+        rustix::net::sockopt::set_socket_send_buffer_size(&wire.near, 100_000).unwrap();
+        let Some((path, window)) = piped_file("send", &mut wire.pipes) else { return };
+        // The second batch reaches beyond the pipe, and the first is wanted twice.
+        let [first, second] = [100..500_000, 500_008..1_500_000].map(|range| window.slice(range));
+        let parts = [part(30, 2), first.clone(), part(9, 4), second, first];
+        wire.queue.push(parts.clone());
+        let (mut reported, mut received) = (wire.start(), Vec::new());
+        let mut removal = FileRemoval::of_file(path);
+        while removal.shrinks() || !removal.are_names_gone() {
+            assert!(!removal.shrinks(), "the socket and the pipe hold pages of the file");
+            removal.run().unwrap();
+        }
+        let expected = parts.concat();
+        let mut far = std::fs::File::from(wire.far.try_clone().unwrap()).take(expected.len() as u64);
+        std::thread::scope(|scope| {
+            scope.spawn(|| far.read_to_end(&mut received).unwrap());
+            while !wire.queue.is_done() {
+                reported += usize::try_from(wire.complete()).unwrap() + wire.start();
+            }
+        });
+        assert!(received == expected && reported == expected.len());
+        assert!((900_000..1 << 20).contains(&wire.pipes.sent_bytes), "{}", wire.pipes.sent_bytes);
+        assert_eq!(wire.pipes.next(), None, "an empty pipe is closed");
     }
 
     #[test]

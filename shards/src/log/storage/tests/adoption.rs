@@ -1,10 +1,13 @@
 //! Tests of adoption: a full journal file is hard-linked as a segment, and is recycled once that segment is deleted.
 
-use super::rig::{Rig, partition, small_config};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::rig::{Precheck, Rig, partition, small_config};
 use crate::batch::BatchBuilder;
 use crate::ids::Offset;
 use crate::log::disk::{FileName, SECTOR, SegmentName};
 use crate::log::journal::Urgency;
+use crate::log::precheck::checked_len;
 use crate::log::storage::{RecoverySource, StorageConfig};
 use crate::mail::LogConfig;
 
@@ -230,6 +233,30 @@ fn a_damaged_chunk_is_never_served() {
     let file = FileName::Segment(adopted(&rig)[0]);
     rig.disk.files.get_mut(&file).unwrap().content[SECTOR + 1000] ^= 1;
     rig.check_contents();
+}
+
+#[test]
+fn damaged_records_pass_neither_the_drivers_check_nor_the_shards_which_trusts_it() {
+    let lie: Precheck = |_, bytes| bytes.len();
+    // Whole chunks; short runs, which are gathered and checked again; and ordinary segments.
+    for (logs, batch_bytes, trusts) in [(1, 1100, true), (48, 1100, false), (48, 500, true)] {
+        let outcome = |is_damaged: bool, precheck: Option<Precheck>| {
+            let mut rig = even_logs(logs, batch_bytes);
+            rig.precheck = precheck;
+            let batch = rig.content(0).batches.swap_remove(rig.content(0).batches.len() / 2).2;
+            for file in rig.disk.files.values_mut().filter(|_| is_damaged) {
+                let found = file.content.windows(batch.len()).enumerate().filter(|(_, bytes)| batch == bytes);
+                for at in Vec::from_iter(found.map(|(at, _)| at)) {
+                    file.content[at + 200] ^= 1;
+                }
+            }
+            let slot = rig.storage.slot(partition(0)).unwrap();
+            catch_unwind(AssertUnwindSafe(|| rig.read_all(slot, Offset::ZERO).contains(&batch))).ok()
+        };
+        assert_eq!(outcome(false, Some(checked_len)), Some(true));
+        assert_eq!([outcome(true, None), outcome(true, Some(checked_len))], [None, None]);
+        assert_eq!(outcome(true, Some(lie)), trusts.then_some(false));
+    }
 }
 
 #[test]

@@ -9,14 +9,14 @@ use bytes::{Bytes, BytesMut};
 use crate::batch::{self, BatchBuilder};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, ShardId, TopicId};
 use crate::log::checkpoint::LogState;
-use crate::log::disk::{DiskOp, FileName};
+use crate::log::disk::{DiskEvent, DiskOp, FileName, SegmentName};
 use crate::log::journal::{AppendRefused, JournalConfig, Urgency};
 use crate::log::random::Random;
 use crate::log::storage::{
     ReadLookup, ReadRequest, ReplicationStateSource, Storage, StorageConfig, StorageEvent, StorageReport,
 };
 use crate::log::test_disk::Disk;
-use crate::log::{FatalReason, Note, Slot};
+use crate::log::{FatalReason, Note, Slot, precheck};
 use crate::mail::LogConfig;
 use crate::time::Instant;
 
@@ -73,6 +73,8 @@ impl Content {
     }
 }
 
+pub type Precheck = fn(SegmentName, &[u8]) -> usize;
+
 pub struct Rig {
     pub config: StorageConfig,
     pub log_config: LogConfig,
@@ -96,6 +98,8 @@ pub struct Rig {
     pub withheld: bool,
     /// Whether the rig simulates a bug that treats entries as flushed as soon as they are appended.
     pub trusts_unflushed: bool,
+    /// How the driver checks reads, if it does.
+    pub precheck: Option<Precheck>,
 }
 
 pub fn partition(index: u32) -> PartitionId {
@@ -147,6 +151,7 @@ impl Rig {
             started: Vec::new(),
             withheld: false,
             trusts_unflushed: false,
+            precheck: seed.is_multiple_of(2).then_some(precheck::checked_len),
         }
     }
 
@@ -244,7 +249,14 @@ impl Rig {
             return false;
         }
         let index = self.random.below(self.disk.in_flight.len());
+        let checks = match self.disk.in_flight[index].0 {
+            DiskOp::Read { op, file, .. } => precheck::segment_to_check(op, file).zip(self.precheck),
+            _ => None,
+        };
         let event = self.disk.complete(index);
+        if let (Some((name, check)), DiskEvent::Read { op, result: Ok(bytes) }) = (checks, &event) {
+            self.storage.on_read_checked(*op, check(name, bytes));
+        }
         self.storage.handle(self.now, event);
         self.drain();
         true

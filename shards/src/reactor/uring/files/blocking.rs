@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, Mode, OFlags};
 
+use super::super::pipes;
 use super::super::ring::BlockingWork;
 use super::removal::unless_missing;
 use crate::ids::PartitionId;
@@ -97,7 +98,10 @@ pub(super) struct ReuseFile {
 impl BlockingWork for ReuseFile {
     fn run(&mut self) -> io::Result<()> {
         let found = fs::metadata(&self.from)?;
-        if found.nlink() != 1 || self.size.is_some_and(|size| size != found.len()) {
+        if found.nlink() != 1
+            || self.size.is_some_and(|size| size != found.len())
+            || pipes::is_in_use(&self.from, || fs::File::open(&self.from))
+        {
             return Err(io::Error::from_raw_os_error(libc::EMLINK));
         }
         fs::rename(&self.from, &self.to)?;

@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_millis(10);
 
 pub(in crate::reactor::uring) struct DescriptorBudget {
     share: usize,
-    permits: Arc<DescriptorPermits>,
+    pub(super) permits: Arc<DescriptorPermits>,
     borrowed: Vec<DescriptorPermit>,
     /// The number of operations that may hold a descriptor which is in no cache.
     holders: usize,

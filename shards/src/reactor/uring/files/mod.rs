@@ -41,6 +41,7 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use rustix::fs::{Mode, OFlags};
 
+use super::pipes::PipePermit;
 use super::ring::{Completion, CompletionKind, CompletionTag, FileCall, FileThreadPool, Ring, RingOp};
 use crate::ids::{Map, PartitionId, ShardId};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, PUT_PARTS_MAX};
@@ -57,7 +58,9 @@ use journal::{JournalWrite, check_parts};
 use paced::{SMALL_BYTES, SchedulerTicket};
 pub(super) use partitions::PartitionsDir;
 use prepare::{PrepareJob, ZeroBuffer};
-use read::FileRead;
+use read::{FileRead, ReadCheck};
+#[cfg(test)]
+pub(super) use removal::FileRemoval;
 use schedule::DiskScheduler;
 pub(crate) use schedule::SharedDevice;
 
@@ -172,6 +175,9 @@ pub(super) struct ShardFiles {
     stopping: bool,
     /// Events for the shard to handle, in the order of completion.
     pub events: Vec<DiskEvent>,
+    /// The checks of the reads among `events`, in the same order.
+    pub checks: VecDeque<(OpNo, ReadCheck)>,
+    pub wants_pipes: bool,
     pub counters: FileCounters,
     #[cfg(feature = "fault-injection")]
     syncs_until_failure: Option<u64>,
@@ -207,6 +213,8 @@ impl ShardFiles {
             write_times: crate::stats::durations(),
             stopping: false,
             events: Vec::new(),
+            checks: VecDeque::new(),
+            wants_pipes: false,
             counters: FileCounters::default(),
             #[cfg(feature = "fault-injection")]
             syncs_until_failure: std::env::var("HIGHWATER_FAULT_SYNCS").ok().and_then(|n| n.parse().ok()),
@@ -344,7 +352,10 @@ impl ShardFiles {
                     self.events.push(DiskEvent::Read { op, result: Ok(Bytes::new()) });
                     return;
                 }
-                let read = FileRead::new(op, position, len as usize, &self.partitions.dontcache);
+                let permit =
+                    || PipePermit::take(Some(&self.descriptors.permits).filter(|_| self.wants_pipes)?);
+                let read = FileRead::new(op, position, len as usize, &self.partitions.dontcache)
+                    .with_check(file, permit);
                 self.on_file(ring, op, file, FileAction::Read(read));
             }
             DiskOp::Cut { op, file, len } => self.on_file(ring, op, file, FileAction::Cut { len }),
@@ -507,7 +518,10 @@ impl ShardFiles {
         }
     }
 
-    fn end_file_job(&mut self, ring: &mut Ring, job: FileJob, outcome: Result<(), DiskError>) {
+    fn end_file_job(&mut self, ring: &mut Ring, mut job: FileJob, outcome: Result<(), DiskError>) {
+        if let FileAction::Read(read) = &mut job.action {
+            self.checks.extend(read.take_check().map(|check| (job.op, check)));
+        }
         if matches!(job.action, FileAction::Put(_) | FileAction::Cut { .. }) {
             self.partitions.changed(job.file);
         }

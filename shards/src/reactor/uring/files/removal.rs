@@ -2,7 +2,8 @@
 //!
 //! A file system frees all blocks of a file at once. If it is mounted with `discard`, every flush on the disk waits
 //! for that, up to hundreds of milliseconds. So a large file stays open while its name is removed, and is then shrunk.
-//! A crash never leaves a short file under a name. A file that has another name or a reader is never shrunk.
+//! A crash never leaves a short file under a name. A file that has another name or a reader is never shrunk, nor
+//! is one whose pages a socket still holds.
 //!
 //! Each step blocks, and runs on one of the shard's threads for files.
 
@@ -16,6 +17,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::super::pipes;
 use super::super::ring::BlockingWork;
 
 /// A step frees this many windows of the disk scheduler, since a disk discards faster than it writes.
@@ -31,7 +33,7 @@ const PAUSES_MS: [u64; 4] = [0, 1, 4, 16];
 const F_SETSIG: i32 = 10;
 
 #[derive(Default)]
-pub(super) struct FileRemoval {
+pub(in super::super) struct FileRemoval {
     unlisted: Option<PathBuf>,
     files: Vec<PathBuf>,
     folder: Option<PathBuf>,
@@ -93,10 +95,12 @@ fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
 fn unlink(path: &Path) -> io::Result<Option<(File, u64)>> {
     let found = fs::symlink_metadata(path)?;
     let is_large = found.is_file() && found.len() > STEP_BYTES_MIN;
-    let file = is_large.then(|| File::options().write(true).open(path).ok()).flatten();
+    let file = is_large.then(|| File::options().read(true).write(true).open(path).ok()).flatten();
     fs::remove_file(path)?;
     let is_nameless = |file: &File| file.metadata().is_ok_and(|now| now.nlink() == 0);
-    Ok(file.filter(is_nameless).filter(has_no_reader).map(|file| (file, found.len())))
+    // Shrinking zeroes the end of a large folio.
+    let is_unsent = |file: &File| !pipes::is_in_use(path, || file.try_clone());
+    Ok(file.filter(is_nameless).filter(has_no_reader).filter(is_unsent).map(|file| (file, found.len())))
 }
 
 /// The kernel grants a write lease only while no process has another descriptor of the file.

@@ -27,8 +27,10 @@ use tracing::{debug, warn};
 
 use super::buffers::RecvBuffers;
 use super::conn::{
-    PendingClose, RecvFailure, RecvInFlight, RecvOptions, RemoteKind, SocketConn, SocketEvent, address_of,
+    PendingClose, RECORDS_SPARE_BYTES, RecvFailure, RecvInFlight, RecvOptions, RemoteKind, SocketConn,
+    SocketEvent, address_of,
 };
+use super::pipes::{PART_BYTES_MIN, PipedWindows};
 use super::receive_budget::ReceiveBudget;
 use super::ring::{Completion, CompletionTag, Ring, SLOT_BITS, is_transient};
 use super::send::SendQueue;
@@ -162,6 +164,7 @@ pub(super) struct ConnTable {
     /// Events for the shard to handle, in order.
     pub events: Vec<SocketEvent>,
     pub counters: LinkCounters,
+    pub pipes: PipedWindows,
 }
 
 impl ConnTable {
@@ -196,6 +199,7 @@ impl ConnTable {
             dirty: Vec::new(),
             events: Vec::new(),
             counters: LinkCounters::default(),
+            pipes: PipedWindows::default(),
         }
     }
 
@@ -206,7 +210,7 @@ impl ConnTable {
 
     /// Returns the time at which [`Self::on_time`] must be called next.
     pub fn next(&self) -> Option<Instant> {
-        self.idle.next().into_iter().chain(self.handshakes.next()).min()
+        self.idle.next().into_iter().chain(self.handshakes.next()).chain(self.pipes.next()).min()
     }
 
     /// Returns the number of connections to shards of other nodes, including those that are being closed.
@@ -358,7 +362,10 @@ impl ConnTable {
         if let Some((slot, conn)) = self.find(id)
             && conn.closing.is_none()
         {
+            let is_plain_client = conn.tls.is_none() && conn.remote_kind == RemoteKind::Client;
+            let may_splice = is_plain_client && parts.iter().any(|part| part.len() >= PART_BYTES_MIN);
             conn.queue(parts);
+            self.pipes.has_large_part |= may_splice;
             self.mark(slot);
         }
     }
@@ -426,6 +433,7 @@ impl ConnTable {
     /// when a timer fires, it is rearmed if the connection had traffic in the meantime.
     pub fn on_time(&mut self, ring: &mut Ring, now: Instant) {
         self.advance_handshakes(ring, now);
+        self.pipes.on_time(now);
         while let Some(slot) = self.idle.pop_due(now) {
             let conn = self.slots[slot as usize].conn.as_ref().expect("a free slot has no deadline");
             let is_in_the_way = conn.reserved > 0 && self.receive_budget.has_waiters();
@@ -596,7 +604,7 @@ impl ConnTable {
                 conn.send.clear();
             }
             let was_in_flight = conn.send.is_in_flight();
-            let taken = conn.start_send(ring, may_at_once);
+            let taken = conn.start_send(ring, &mut self.pipes, may_at_once);
             if taken > 0 {
                 conn.sent(now, taken, &mut self.events);
                 self.counters.sent(conn, taken);

@@ -27,7 +27,10 @@ use crate::reactor::lifecycle::StartError;
 use crate::reactor::mailbox::Doorbell;
 use epoll::Epoll;
 use file_threads::FileThreads;
-pub(super) use operation::{BlockingWork, FILE_MODE, FileCall, FileThreadPool, PathAt, RingOp, SocketCall};
+pub(super) use operation::{
+    BlockingWork, FILE_MODE, FileCall, FileThreadPool, LARGE_READ_BYTES, PathAt, RingOp, SocketCall,
+};
+pub(super) use syscalls::on_file as call_blocking;
 use uring::Uring;
 
 /// The kernel interface through which shards do their I/O.

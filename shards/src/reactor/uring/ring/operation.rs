@@ -9,6 +9,8 @@ use rustix::fs::OFlags;
 
 pub const FILE_MODE: u32 = 0o644;
 pub const FOLDER_MODE: u32 = 0o755;
+/// A longer read always goes to a thread for files.
+pub const LARGE_READ_BYTES: u32 = 64 * 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub enum RingOp {

@@ -38,7 +38,7 @@ pub(super) unsafe fn on_socket(fd: RawFd, call: SocketCall) -> i32 {
 /// # Safety
 ///
 /// As for [`on_socket`].
-pub(super) unsafe fn on_file(call: FileCall) -> i32 {
+pub unsafe fn on_file(call: FileCall) -> i32 {
     let rw_flags = |flags: i32| ReadWriteFlags::from_bits_retain(flags.cast_unsigned());
     // SAFETY: the caller answers for the descriptors and the memory. An `IoSlice` has the layout of an `iovec`.
     unsafe {

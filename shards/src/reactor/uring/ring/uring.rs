@@ -12,7 +12,7 @@ use rustix::fs::OFlags;
 use rustix::thread::CpuSet;
 
 use super::file_threads::FileThreads;
-use super::operation::{FILE_MODE, FOLDER_MODE, FileCall, RingOp, SocketCall};
+use super::operation::{FILE_MODE, FOLDER_MODE, FileCall, LARGE_READ_BYTES, RingOp, SocketCall};
 use super::{
     Completion, CompletionKind, CompletionTag, KernelFeatures, KernelUse, RingCounters, RingWait, SleepMode,
 };
@@ -50,8 +50,6 @@ const REQUIRED_OPS: [u8; 17] = [
 
 /// The largest number of kernel threads that execute blocking file operations of one ring.
 const WORKERS_MAX: u32 = 64;
-
-const LARGE_READ_BYTES: u32 = 64 * 1024;
 
 /// The buffer group id of the provided buffers. Each io_uring has only this one group.
 const GROUP: u16 = 0;
