@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use highwater::cli::AccessArgs;
 
 use crate::embedded::EmbeddedArgs;
+use crate::floor::replicas::ReplicaShape;
 use crate::units::{parse_count, parse_duration, parse_key_value, parse_size};
 
 const CONTEXT_HELP: &str = "File with saved addresses, TLS settings and login, as for `highwater`. NAME stands for \
@@ -442,6 +443,17 @@ pub enum FloorCommand {
         #[arg(long)]
         json: bool,
     },
+    /// Bare replication between processes: receive, check, forward, write
+    Replicas {
+        #[command(flatten)]
+        shape: ReplicaShape,
+        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
+        replicas: u8,
+        #[arg(long, short = 'd', default_value = "3s", value_parser = parse_duration)]
+        duration: Duration,
+        #[arg(long)]
+        json: bool,
+    },
     /// One-way TCP rate between two processes, like iperf3
     Stream {
         /// Bytes of each write
@@ -486,6 +498,14 @@ pub enum EchoShape {
 pub enum FloorPeerCommand {
     /// Answers every `size` bytes with `reply_size` bytes, on one blocking connection
     PingPong { size: usize, reply_size: usize },
+    /// One replica of `floor replicas`, which forwards to these followers
+    Replica {
+        #[command(flatten)]
+        shape: ReplicaShape,
+        #[arg(long)]
+        follows: bool,
+        followers: Vec<std::net::SocketAddr>,
+    },
     /// Reads one blocking connection to its end, then answers with the byte count
     Sink,
     /// A tokio current_thread echo server for any number of connections

@@ -50,6 +50,7 @@
 //! highwater-bench floor disk --dir ./data      # 4 KiB write + fdatasync
 //! highwater-bench floor mixed --dir ./data     # the same between bulk writes, on fresh blocks
 //! highwater-bench floor tcp --size 1KiB        # bare ping-pong of two processes
+//! highwater-bench floor replicas --dir ./data  # receive, check, forward, write on three processes
 //! highwater-bench floor stream                 # one-way loopback rate
 //! highwater-bench floor echo                   # a tokio echo server: rate, latency, CPU per message
 //!
@@ -188,6 +189,9 @@ fn measure_floor(floor: FloorCommand) -> Result<()> {
             let row = floor::tcp::measure(size, reply_size.unwrap_or(size), duration)?;
             floor::print(&[row], "round trip", json)
         }
+        FloorCommand::Replicas { shape, replicas, duration, json } => {
+            floor::print(&[floor::replicas::measure(&shape, replicas, duration)?], "msg", json)
+        }
         FloorCommand::Stream { write_size, duration, json } => {
             let rows: Result<Vec<_>> =
                 write_size.iter().map(|bytes| floor::stream::measure(*bytes, duration)).collect();
@@ -216,6 +220,9 @@ fn compare(args: &CompareArgs) -> Result<()> {
 fn serve_peer(peer: &FloorPeerCommand) -> Result<()> {
     match *peer {
         FloorPeerCommand::PingPong { size, reply_size } => floor::tcp::serve(size, reply_size),
+        FloorPeerCommand::Replica { ref shape, follows, ref followers } => {
+            floor::replicas::serve(shape, follows, followers)
+        }
         FloorPeerCommand::Sink => floor::stream::serve(),
         FloorPeerCommand::Echo => floor::echo::serve(),
         FloorPeerCommand::Node { ref dir, shards, ref cores } => scale::serve(dir, shards, cores),

@@ -1,4 +1,4 @@
-//! Runs `highwater-bench embedded`, briefly. No figure is judged.
+//! Runs `highwater-bench embedded` and `floor replicas`, briefly. No figure is judged.
 
 #![expect(clippy::unwrap_used, reason = "a test: a failed call is a failed test")]
 
@@ -37,6 +37,23 @@ fn run(name: &str, flags: &str) -> Result<Vec<Value>, String> {
 fn names_of_measured(rows: &[Value], figure: &str) -> Vec<String> {
     let measured = rows.iter().filter(|row| row[figure].is_number());
     measured.map(|row| row["name"].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn the_floor_of_replication_passes_its_own_checks_and_leaves_no_file() {
+    for flags in ["--size 40000 --cipher", "--fsync"] {
+        let folder = new_folder("floor");
+        let output = Command::new(env!("CARGO_BIN_EXE_highwater-bench"))
+            .args(["floor", "replicas", "--json", "--duration=50ms", "--dir=."])
+            .args(flags.split_whitespace())
+            .current_dir(&folder)
+            .output()
+            .unwrap();
+        fs::remove_dir(&folder).unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let rows: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(names_of_measured(&rows, "server_cpu_us").len(), 1);
+    }
 }
 
 #[test]

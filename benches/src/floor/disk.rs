@@ -77,7 +77,7 @@ fn measure_file(
 
 /// Fills the file with zeros before the measurement, as a journal does with its files. Without this, the first write to
 /// each block would be slower, because it also updates metadata of the file system.
-fn write_whole(path: &Path, bytes: usize) -> std::io::Result<()> {
+pub(super) fn write_whole(path: &Path, bytes: usize) -> std::io::Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).open(path)?;
     let chunk = vec![0u8; 1 << 20];
     let mut at = 0;

@@ -4,6 +4,7 @@
 pub mod disk;
 pub mod echo;
 pub mod mixed;
+pub mod replicas;
 pub mod stream;
 pub mod tcp;
 
