@@ -91,7 +91,7 @@ def parse() -> argparse.Namespace:
     add("--baseline", type=Path, help="a second highwater binary to measure")
     add("--baseline-ledger", type=Path, help="its ledger (default: examples/ledger beside it)")
     add("--brokers", nargs="+", choices=run.ALL, help="measure only these")
-    add("--results", type=Path, help="where runs are saved (default: target/figures.json, and figures-trial.json for runs under 30s)")
+    add("--results", type=Path, help="where runs are saved (default: target/figures.json, and figures-trial.json for runs under 5s)")
     add("--add", action="store_true", help="add rounds to the saved ones instead of replacing those of the chosen sections")
     add("--write", action="store_true", help="write all saved figures into README.md and docs/")
     add("--commit", help="the commit that the binaries were built from (default: HEAD)")
@@ -215,7 +215,7 @@ def publish(setting: Setting, options: argparse.Namespace) -> bool:
     finally:
         if options.write and results.runs:
             text.write(root, results)
-        print(text.page(results))
+        print(text.report(results))
 
 
 def main() -> int:

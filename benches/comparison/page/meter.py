@@ -87,9 +87,10 @@ class Client:
     durability: str = "replicated"
     rate: int = 0  # Records a second; 0 is a closed loop.
     is_neighbour: bool = False
+    replicas: int = 0  # 0 is one on each node.
 
     def run(self, brokers: Brokers, seconds: float, lead_seconds: float = 0) -> Sample:
-        words = [*(NICE if self.is_neighbour else ()), *brokers.bench(self.command, self.topic, self.durability)]
+        words = [*(NICE if self.is_neighbour else ()), *brokers.bench(self.command, self.topic, self.durability, self.replicas)]
         words += [f"--duration={seconds}s", f"--warmup={lead_seconds}s", *([f"--rate={self.rate}"] if self.rate else [])]
         # Status 1 is a result too: requests were refused or not answered.
         summary = json.loads(brokers.setting.run(*words, seconds=seconds + 40, statuses=(0, 1)))

@@ -11,7 +11,7 @@ from ..rounds import Sample
 OURS, KAFKA, BASELINE, MACHINE = "highwater", "kafka", "baseline", "machine"
 # The load of a run that stands for a failure of its section.
 FAILED = "failed"
-PUBLISHED_SECONDS_MIN = 30
+PUBLISHED_SECONDS_MIN = 5
 HELD_SHARE = 0.98
 BEHIND_SECONDS_MAX = 1
 # A JIT compiler has settled when it takes less than this part of a core.

@@ -32,6 +32,9 @@ SECTIONS = {
     "history-small": ALL,
     "soak": ALL,
     "soak-floor": (MACHINE,),
+    "replicas": ALL,
+    "replicas-plain": (OURS, BASELINE),
+    "replicas-one-in-flight": (OURS, BASELINE),
     "new-cluster": (OURS, BASELINE),
     "calls": (OURS, BASELINE),
     "failover": ALL,
@@ -105,11 +108,11 @@ class Comparison:
         if self.kafka:
             self.kafka.stop()
 
-    def on_new_nodes(self, broker: str, nodes: int, section: Callable[[Brokers], Measured]) -> Measured:
+    def on_new_nodes(self, broker: str, nodes: int, section: Callable[[Brokers], Measured], *keys: str) -> Measured:
         if broker == KAFKA:
-            brokers: Brokers = Kafka(self.setting, nodes, fetch_kafka(self.plan.target))
+            brokers: Brokers = Kafka(self.setting, nodes, fetch_kafka(self.plan.target), keys=keys)
         else:
-            brokers = Highwater(self.setting, nodes, self.plan.nodes[broker], [f"cluster.groups.first_rebalance_delay_ms={JOIN_DELAY_MS}"])
+            brokers = Highwater(self.setting, nodes, self.plan.nodes[broker], [f"cluster.groups.first_rebalance_delay_ms={JOIN_DELAY_MS}", *keys])
         try:
             # The start of a cluster belongs to its section.
             if nodes == 1:
@@ -144,7 +147,13 @@ class Comparison:
             "history-small": lambda brokers: sections.history(brokers, is_small=True),
             "soak": lambda brokers: sections.soak(brokers, plan.bulk_rate, plan.soak_seconds[broker]),
         }
+        compared, keys = (["one", "many", "held"], KAFKA_KEYS) if broker == KAFKA else (list(sections.ON_THREE_NODES), ())
         others: dict[str, Callable[[], Measured]] = {
+            "replicas": lambda: self.on_new_nodes(broker, 3, lambda brokers: sections.replicas(brokers, compared), *keys),
+            "replicas-plain": lambda: self.on_new_nodes(
+                broker, 3, lambda brokers: sections.replicas(brokers, ["one", "many"]), "security.peer_encryption=off"
+            ),
+            "replicas-one-in-flight": lambda: self.on_new_nodes(broker, 3, sections.one_in_flight_of_three),
             "floors": lambda: sections.floors(setting),
             "soak-floor": lambda: sections.soak_floor(setting, plan.bulk_rate),
             "new-cluster": lambda: self.on_new_nodes(broker, 3, sections.new_cluster),

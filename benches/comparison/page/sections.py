@@ -8,6 +8,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from .. import aeron
@@ -29,12 +31,34 @@ COMPACTED_RATE, DOOMED_RATE = 2000, 5000
 COMPACTED_KEYS = 20_000
 FLOOR_BYTES_MAX = 5.5e9
 FIRST_SECONDS = 4
+# Records a second at which three JVMs leave two cores idle time.
+IDLE_RATE = 10_000
+
+
+def spread(partitions: int) -> str:
+    return f"produce --batch 100 --in-flight 16 -c 3 -p {partitions}"
+
+
+# The loads of three nodes, by name. Each partition keeps its share of 1 GiB, or 64 MiB if that is more.
+ON_THREE_NODES = {
+    name: Client(name, " ".join([command, *(f"--topic-config={key}" for key in kept)]), rate=rate, replicas=replicas)
+    for name, command, kept, rate, replicas in (
+        ("single", BULK, BULK_RETENTION, 0, 1),
+        ("one", BULK, BULK_RETENTION, 0, 3),
+        ("sixteen", spread(16), retention(32, 64), 0, 3),
+        ("many", spread(48), retention(32, 64), 0, 3),
+        ("held", spread(16), retention(32, 64), IDLE_RATE, 3),
+    )
+}
 
 
 def first_row(setting: Setting, *words: object, seconds: float = 40) -> Sample:
     """Runs a command of `highwater-bench` that prints rows."""
     row = json.loads(setting.run(setting.bench, *words, "--json", seconds=seconds))[0]
-    return sample_of(row["per_second"], row) | {"bytes": row["bytes_per_second"]}
+    sample = sample_of(row["per_second"], row) | {"bytes": row["bytes_per_second"]}
+    if cpu_us := row.get("server_cpu_us"):
+        sample["cost"] = cpu_us * row["per_second"] / row["bytes_per_second"] * 1e3
+    return sample
 
 
 def floors(setting: Setting) -> Measured:
@@ -42,6 +66,10 @@ def floors(setting: Setting) -> Measured:
     yield "tcp", first_row(setting, "floor", "tcp", length)
     yield "disk", first_row(setting, "floor", "disk", folder, length)
     yield "bulk", {"rate": first_row(setting, "floor", "disk", "--size=4MiB", folder, length)["bytes"] / RECORD_BYTES}
+    yield "replicated", first_row(setting, "floor", "replicas", "--cipher", folder, length)
+    yield "fsync", first_row(setting, "floor", "replicas", "--cipher", "--fsync", folder, length)
+    for name, flags in (("single", ["--replicas=1"]), ("plain", []), ("encrypted", ["--cipher"])):
+        yield name, first_row(setting, "floor", "replicas", "--size=1000KiB", *flags, folder, length)
 
 
 def soak_floor(setting: Setting, bulk_rate: int) -> Measured:
@@ -67,6 +95,28 @@ def one_in_flight(brokers: Brokers) -> Measured:
         create(brokers, client.topic, durability, retention(segment_mib=32, kept_mib=4))
         warm_clients(brokers, [client])
         yield durability, meter.measure(brokers, [client], brokers.setting.seconds)[0]
+
+
+def replicas(brokers: Brokers, names: Sequence[str]) -> Measured:
+    """Bulk on three nodes. `cost` is their processor seconds for a GB, and `amplification` the device's bytes for one of a replica."""
+    brokers.start()
+    for name in names:
+        # Kafka ends if it deletes a segment that waits for its flush.
+        client = replace(ON_THREE_NODES[name], command=f"{ON_THREE_NODES[name].command} --topic-config=file.delete.delay.ms=12000")
+        warm_up(brokers, partial(client.run, brokers), seconds_max=9)
+        with meter.metered(brokers) as counted:
+            sample = client.run(brokers, brokers.setting.seconds)
+        bytes_per_second = max(sample["rate"], 1) * RECORD_BYTES
+        sample["cost"] = counted["cores"] / bytes_per_second * 1e9
+        if "written" in counted:
+            sample["amplification"] = counted["written"] / (bytes_per_second * sample["seconds"] * client.replicas)
+        yield name, sample | counted
+        brokers.delete(client.topic)
+
+
+def one_in_flight_of_three(brokers: Brokers) -> Measured:
+    brokers.start()
+    yield from one_in_flight(brokers)
 
 
 def fill_bulk_topic(brokers: Brokers, *keys: str) -> None:

@@ -20,14 +20,24 @@ def results(ours: list[Sample], theirs: list[Sample], load: str = "50000") -> Re
 
 
 def row(of: Results) -> dict[str, str]:
-    head, _, cells = (line[2:-2].split(" | ") for line in text.page(of).splitlines() if line.startswith("|"))
+    head, _, cells = (line[2:-2].split(" | ") for line in text.page(of).replace(text.LEGEND, "").splitlines() if line.startswith("|"))
     return dict(zip(head, cells, strict=True))
 
 
 class Rules(unittest.TestCase):
-    def test_a_held_rate_has_ratios_and_says_what_survives(self) -> None:
+    def test_a_held_rate_has_ratios(self) -> None:
         cells = row(results([FAST], [SLOW]))
-        self.assertEqual([cells[name] for name in ("ratio", "survives", "rounds")], ["**4**<br>**3**", "a clean stop / `kill -9`", "1"])
+        self.assertEqual([cells[name] for name in ("ratio", "rounds")], ["**4**<br>**3**", "1"])
+
+    def test_readme_leads_with_the_embedded_node_and_three_replicas(self) -> None:
+        measured = results([FAST], [SLOW], "20000")
+        measured.runs += [Run("replicas", "one", OURS, FAST), Run("embedded", "", OURS, FAST)]
+        labels = [line.split("**")[1] for line in text.headlines(measured).splitlines() if line.startswith("| **")]
+        self.assertEqual(labels, ["embedded", "three replicas", "one node"])
+
+    def test_conditions_stand_in_the_report_and_not_on_the_page(self) -> None:
+        measured = results([FAST | {"seconds": 30, "lag": 0.123}], [SLOW])
+        self.assertEqual(["123 ms" in write(measured) for write in (text.page, text.report)], [False, True])
 
     def test_one_missed_round_on_either_side_leaves_no_ratio_and_no_latency(self) -> None:
         for miss in MISSES:

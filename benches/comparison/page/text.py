@@ -22,16 +22,19 @@ from .results import (
     ratio,
     values,
 )
+from .sections import IDLE_RATE
 
 BEGIN, END = "<!-- figures -->", "<!-- /figures -->"
 README, PAGE, PLOT = "README.md", "docs/benchmarks.md", "docs/benchmarks.svg"
 NAMES = {OURS: "Highwater", KAFKA: f"Kafka {KAFKA_VERSION.removesuffix('.0')}", BASELINE: "the baseline", MACHINE: "the bare machine"}
-# What an acknowledged record survives on Highwater, and on Kafka.
-MEMORY, FLUSHED, COPIED = ("a clean stop", "`kill -9`"), ("a power cut",) * 2, ("a node's loss",) * 2
-LEGEND = (
-    "The ratio says how many times better Highwater is, so below 1 it loses. *Survives* is what an acknowledged record outlives, on "
-    "Highwater / on Kafka. From memory and with one replica, `kill -9` costs Highwater the last 50 ms, and more if the disk is behind."
-)
+LEGEND = """\
+The ratio says how many times better Highwater is, so below 1 it loses. A *floor* is the same work in a bare program. Records are acknowledged from memory unless a row says *flushed*:
+
+| an acknowledged record survives | on Highwater | on Kafka |
+| --- | --- | --- |
+| from memory, one node | a clean stop. `kill -9` loses the last 50 ms, and more if the disk is behind | `kill -9`, but no power cut |
+| from memory, three replicas | the loss of a node, but not `kill -9` of all at once | the loss of a node and `kill -9` of all, but no power cut of all |
+| flushed | a power cut of all nodes | the same |"""
 # The figures that show the conditions of a run, and their headings.
 DETAILS = {
     "seconds": "length", "p50": "p50", "longest": "longest", "e2e p99": "e2e p99", "stalls": "stalls over 10 ms", "lag": "send lag, p99",
@@ -46,7 +49,6 @@ class Row:
     section: str
     load: str
     figures: tuple[str, ...]
-    survives: tuple[str, ...] = MEMORY
     floor: tuple[str, str] = ("", "")  # The section and the load that measure the same without a broker.
     is_headline: bool = False  # README shows these rows, and every row that Highwater loses.
 
@@ -67,36 +69,57 @@ def omb_rows(results: Results) -> list[Row]:
         *(Row(f"{rate:,}/s", "omb-ladder", str(rate), both, is_headline=rate == 20_000) for rate in results.ladder()),
         Row("the highest step held", "omb-ladder", "highest", ("rate",), is_headline=True),
         Row("without a limit", "omb-ladder", "unlimited", RATES),
-        Row("20,000/s, flushed", "omb-flushed", "", both, FLUSHED, is_headline=True),
+        Row("20,000/s, flushed", "omb-flushed", "", both),
         Row("20,000/s, keyed into 100 partitions", "omb-keyed", "", both),
+    ]
+
+
+def replica_rows() -> list[Row]:
+    both = ("p50", "p99")
+    return [
+        Row("one in flight", "replicas-one-in-flight", "replicated", both, ("floors", "replicated"), is_headline=True),
+        Row("one in flight, flushed", "replicas-one-in-flight", "fsync", both, ("floors", "fsync"), is_headline=True),
+        Row(f"{IDLE_RATE:,}/s in batches of 100 KB", "replicas", "held", both),
+        Row("bulk into one partition", "replicas", "one", ("rate", "p99"), is_headline=True),
+        Row("bulk into 48 partitions", "replicas", "many", ("rate", "p99"), is_headline=True),
+        Row("the leader of 1,000 partitions is killed", "failover", "", ("longest",), is_headline=True),
     ]
 
 
 def bench_rows(results: Results) -> list[Row]:
     tails = ("p99", "p99.9")
     return [
-        Row("one in flight", "one-in-flight", "replicated", ("p50", "p99"), floor=("floors", "tcp")),
-        Row("one in flight, flushed", "one-in-flight", "fsync", ("p50", "p99"), FLUSHED, ("floors", "disk"), is_headline=True),
+        Row("one in flight", "one-in-flight", "replicated", ("p50", "p99"), ("floors", "tcp")),
+        Row("one in flight, flushed", "one-in-flight", "fsync", ("p50", "p99"), ("floors", "disk")),
         Row(f"bulk at {results.origin.bulk_rate:,}/s", "bulk", "held", ("p99",)),
-        Row("bulk without a limit, 8 connections", "bulk", "unlimited", ("rate",), floor=("floors", "bulk")),
-        Row("bulk without a limit, 1 connection", "bulk", "neighbour", ("rate",), floor=("floors", "bulk")),
+        Row("bulk without a limit, 8 connections", "bulk", "unlimited", ("rate",), ("floors", "bulk")),
+        Row("bulk without a limit, 1 connection", "bulk", "neighbour", ("rate",), ("floors", "bulk")),
         Row("a quiet client beside bulk without a limit", "bulk", "quiet", tails),
         Row("a quiet client beside bulk, compaction and deletions", "soak", "replicated", tails, is_headline=True),
-        Row("a quiet client beside bulk, compaction and deletions, flushed", "soak", "fsync", tails, FLUSHED, ("soak-floor", "")),
-        Row("history in batches of 1 MB, from the disk", "history-large", "cold", ("rate",), ()),
-        Row("history in batches of 1 MB, again", "history-large", "again", ("rate",), ()),
-        Row("history in batches of 16 KB, from the disk", "history-small", "cold", ("rate",), (), is_headline=True),
-        Row("history in batches of 16 KB, again", "history-small", "again", ("rate",), ()),
-        Row("the leader of 1,000 partitions is killed, with default timeouts", "failover", "", ("longest",), COPIED, is_headline=True),
+        Row("a quiet client beside bulk, compaction and deletions, flushed", "soak", "fsync", tails, ("soak-floor", "")),
+        Row("history in batches of 1 MB, from the disk", "history-large", "cold", ("rate",)),
+        Row("history in batches of 1 MB, again", "history-large", "again", ("rate",)),
+        Row("history in batches of 16 KB, from the disk", "history-small", "cold", ("rate",)),
+        Row("history in batches of 16 KB, again", "history-small", "again", ("rate",)),
     ]
 
 
+EMBEDDED_ROW = Row("one in flight from a thread of the node's process", "embedded", "", ("p50", "p99"))
 # Each with the load of its section that it is compared with.
 OWN_ROWS = [
-    (Row("a new cluster's first 4 s, against later", "new-cluster", "first", ("p99",), FLUSHED), "later"),
-    (Row("one call of a service in flight, against a record", "calls", "1 calls", ("p50",), COPIED), "1 records"),
-    (Row("64 calls in flight, against 64 records", "calls", "64 calls", ("rate",), COPIED), "64 records"),
-    (Row("one in flight from a thread of the node's process", "embedded", "", ("p50",)), "none"),
+    (EMBEDDED_ROW, "none"),
+    (Row("a new cluster's first 4 s, flushed, against later", "new-cluster", "first", ("p99",)), "later"),
+    (Row("one call of a service in flight, against a record", "calls", "1 calls", ("p50",)), "1 records"),
+    (Row("64 calls in flight, against 64 records", "calls", "64 calls", ("rate",)), "64 records"),
+]
+COST_FIGURES = ("rate", "p99", "cost", "amplification")
+COST_ROWS = [
+    Row("one replica, batches of 1 MB", "replicas", "single", COST_FIGURES, ("floors", "single")),
+    Row("three, without TLS", "replicas-plain", "one", COST_FIGURES, ("floors", "plain")),
+    Row("three", "replicas", "one", COST_FIGURES, ("floors", "encrypted")),
+    Row("three, 16 partitions, batches of 100 KB", "replicas", "sixteen", COST_FIGURES),
+    Row("three, 48 partitions, without TLS", "replicas-plain", "many", COST_FIGURES),
+    Row("three, 48 partitions", "replicas", "many", COST_FIGURES),
 ]
 
 
@@ -107,18 +130,20 @@ def amount(figure: str, value: float | None) -> str:
         return f"{number(round(value / 1e6))} MB"
     if figure in ("cores", "compiler", "client compiler"):
         return f"{value * 100:.0f} %"
+    if figure in ("cost", "amplification"):
+        return number(value)
     if figure.startswith(("stalls", "faults")):
         return f"{value:,.0f}"
     return text_of("rate" if figure in RATES else figure, value)
 
 
 def progress(sample: Sample) -> str:
-    wanted = (*RATES, "p99", "p99.9", *DETAILS, "compacted", "faults", "turn", "longest turn")
+    wanted = (*RATES, "p99", "p99.9", *DETAILS, "cost", "amplification", "compacted", "faults", "turn", "longest turn")
     figures = [f"{name} {amount(name, value)}" for name, value in sample.items() if name in wanted or name.startswith("stalls")]
     return ", ".join(figures if is_held(sample) else ["RATE NOT HELD", *figures])
 
 
-def cell(samples: Sequence[Sample], figures: Sequence[str]) -> str:
+def cell(samples: Sequence[Sample], figures: Sequence[str], has_range: bool = True) -> str:
     """Returns each figure's median and range. The latency of a rate that was not held only tells the run's length."""
     if missed := [sample for sample in samples if not is_held(sample)]:
         if any(values(missed, "errors")):
@@ -132,7 +157,7 @@ def cell(samples: Sequence[Sample], figures: Sequence[str]) -> str:
     for figure in figures:
         if found := values(samples, figure):
             name = "at least" if any(values(samples, "at least")) else "" if figure == "rate" else figure
-            spread = f"({amount(figure, min(found))} to {amount(figure, max(found))})" if len(found) > 1 else ""
+            spread = f"({amount(figure, min(found))} to {amount(figure, max(found))})" if has_range and len(found) > 1 else ""
             lines.append(f"{name} {amount(figure, median(samples, figure))} {spread}".strip())
     if (compiler := max(values(samples, "compiler"), default=0)) >= COMPILER_CORES_MAX:
         lines.append(f"*JIT not settled: {amount('compiler', compiler)} of a core*")
@@ -151,7 +176,8 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "\n".join(line(*(row[at] for at in used)) for row in (head, ["---"] * len(head), *rows)) if rows else ""
 
 
-def compared(results: Results, rows: Sequence[Row], other: str) -> str:
+def compared(results: Results, rows: Sequence[Row], other: str, is_short: bool = False) -> str:
+    """A short table has no ranges, and names the rounds only if its rows differ in them."""
     lines = []
     for row in rows:
         both = [row.samples(results, broker) for broker in (OURS, other)]
@@ -159,13 +185,28 @@ def compared(results: Results, rows: Sequence[Row], other: str) -> str:
             leads = row.ratios(results, other)
             lines.append([
                 row.label,
-                *(cell(samples, row.figures) for samples in both),
+                *(cell(samples, row.figures, not is_short) for samples in both),
                 "<br>".join(f"**{number(lead)}**" if lead else "" for lead in leads) if any(leads) else "",
-                cell(results.samples(*row.floor, MACHINE), row.figures),
-                sides(row.survives if other == KAFKA else row.survives[:1]),
-                sides(map(len, both)),
+                cell(results.samples(*row.floor, MACHINE), row.figures, not is_short),
+                sides(len(samples) for samples in both if samples),
             ])
-    return table(["load", NAMES[OURS], NAMES[other], "ratio", "floor", "survives", "rounds"], lines)
+    head = ["load", NAMES[OURS], NAMES[other], "ratio", "floor", "rounds"]
+    return table(head[:-1] if is_short and len({cells[-1] for cells in lines}) == 1 else head, lines)
+
+
+def costs(results: Results) -> str:
+    lines = []
+    for broker, suffix in ((OURS, ""), (BASELINE, " (the baseline)"), (KAFKA, f" ({NAMES[KAFKA]}, without TLS)")):
+        single = median(COST_ROWS[0].samples(results, broker), "cost")
+        for row in COST_ROWS:
+            if own := row.samples(results, broker):
+                cost, floor = median(own, "cost"), median(results.samples(*row.floor, MACHINE), "cost")
+                # Kafka's writes may still wait in the page cache when a run ends.
+                figures = [median(own, name) if (broker, name) != (KAFKA, "amplification") else None for name in row.figures]
+                rate, p99, seconds, amplification = map(amount, row.figures, figures)
+                times = f"**{number(cost / single, 2)}**" if cost and single else ""
+                lines.append([row.label + suffix, rate, p99, seconds, times, amount("cost", floor if broker == OURS else None), amplification])
+    return table(["replicas", "records", "p99", "processor seconds a GB", "times one replica", "the floor's seconds", "bytes on the device for one"], lines)
 
 
 def alone(results: Results) -> str:
@@ -176,8 +217,8 @@ def alone(results: Results) -> str:
                 other = results.samples(row.section, against, broker)
                 cost = ratio(other, own, row.figures[0])
                 cells = [cell(own, row.figures), cell(other, row.figures), f"**{number(cost)}** times" if cost else ""]
-                lines.append([row.label + suffix, *cells, row.survives[0], str(len(own))])
-    return table(["load", "figure", "against", "costs", "survives", "rounds"], lines)
+                lines.append([row.label + suffix, *cells, str(len(own))])
+    return table(["load", "figure", "against", "costs", "rounds"], lines)
 
 
 def soaked(results: Results) -> str:
@@ -195,13 +236,12 @@ def details(results: Results) -> str:
         [f"{section} {load}".strip(), NAMES[broker], *(amount(name, median(results.samples(section, load, broker), name)) for name in DETAILS)]
         for section, load, broker in keys
     ]
-    summary = "<summary>The conditions of each load: stalls, send lag, the device, retention, CPU (100 % is one core)</summary>"
-    return f"<details>{summary}\n\n{table(['load', 'broker', *DETAILS.values()], lines)}\n\n</details>" if lines else ""
+    return table(["load", "broker", *DETAILS.values()], lines)
 
 
 def sampling(results: Results) -> str:
     trial = " **This is a trial without full warm-ups.**" if results.origin.is_trial else ""
-    return f"Records have 1 KiB and `acks=all`, and a run lasts {results.origin.seconds:g} s. Several rounds give a median and a range.{trial}"
+    return f"Records have 1 KiB and `acks=all`, and a run lasts {results.origin.seconds:g} s. Figures are medians of the rounds.{trial}"
 
 
 def failures(results: Results) -> str:
@@ -216,31 +256,49 @@ def paragraphs(*parts: str) -> str:
     return "\n\n".join(filter(None, parts))
 
 
+def chapters(bodies: dict[str, str]) -> str:
+    return paragraphs(*(f"## {title}\n\n{body}" for title, body in bodies.items() if body))
+
+
 def page(results: Results) -> str:
     origin = results.origin
     others = [name for name in (KAFKA, BASELINE) if any(run.broker == name for run in results.runs)] or [KAFKA]
-    parts = {
-        "The OpenMessaging Benchmark": paragraphs(picture(results, Path(PLOT).name), *(compared(results, omb_rows(results), name) for name in others)),
-        "One in flight, neighbours, history, failover": paragraphs(*(compared(results, bench_rows(results), name) for name in others)),
-        "Inside the brokers during the soak": soaked(results),
+
+    def tables(rows: Sequence[Row]) -> str:
+        return paragraphs(*(compared(results, rows, name) for name in others))
+
+    bodies = {
         "Highwater alone": alone(results),
+        "Three replicas": tables(replica_rows()),
+        "What a replica costs": costs(results),
+        "One node: the OpenMessaging Benchmark": paragraphs(picture(results, Path(PLOT).name), tables(omb_rows(results))),
+        "One node: one in flight, neighbours, history": tables(bench_rows(results)),
     }
-    return paragraphs(
-        f"Commit {origin.commit} on {origin.processor}, {origin.machine}.\n{sampling(results)}",
-        LEGEND,
-        *(f"## {title}\n\n{body}" for title, body in parts.items() if body),
-        failures(results),
-        details(results),
-    )
+    intro = f"Commit {origin.commit} on {origin.processor}, {origin.machine}.\n{sampling(results)}"
+    return paragraphs(intro, LEGEND, chapters(bodies), failures(results))
+
+
+def report(results: Results) -> str:
+    """Returns the page with what only those who measure need."""
+    bodies = {
+        "Inside the brokers during the soak": soaked(results),
+        "The conditions of each load (100 % is one core)": details(results),
+        "Where the time goes": Path(__file__).with_name("profiles.md").read_text().strip(),
+    }
+    return paragraphs(page(results), chapters(bodies))
 
 
 def headlines(results: Results) -> str:
-    rows = [replace(row, label=f"OpenMessaging, {row.label}") for row in omb_rows(results)] + bench_rows(results)
-    shown = [replace(row, floor=("", "")) for row in rows if row.is_headline or row.is_lost(results)]
+    single = [replace(row, label=f"OpenMessaging, {row.label}") for row in omb_rows(results)] + bench_rows(results)
+    rows = [
+        replace(EMBEDDED_ROW, label="**embedded**: one in flight", is_headline=True),
+        *(replace(row, label=f"**three replicas**: {row.label}") for row in replica_rows()),
+        *(replace(row, label=f"**one node**: {row.label}", floor=("", "")) for row in single),
+    ]
+    shown = [row for row in rows if row.is_headline or row.is_lost(results)]
     return paragraphs(
         f"Commit {results.origin.commit} on {results.origin.processor}, which the clients and all nodes share.\n{sampling(results)}",
-        picture(results, PLOT),
-        compared(results, shown, KAFKA),
+        compared(results, shown, KAFKA, is_short=True),
         failures(results),
         LEGEND,
     )
