@@ -7,7 +7,7 @@ use std::process::Command;
 
 use highwater_shards::refusals::Feature;
 
-use crate::node::Home;
+use crate::node::{Home, http_get, wait_for};
 use crate::records::{Producer, batch};
 use crate::wire::{Conn, NONE};
 
@@ -87,4 +87,56 @@ fn adopted_files_survive_a_kill_and_another_shard_count() {
     file.write_all_at(&[0xff; 8192], 500_000).unwrap();
     let (is_whole, report) = inspect(&home);
     assert!(!is_whole && report.contains("no valid chunk begins here"), "{report}");
+}
+
+#[test]
+fn history_is_spliced_and_the_last_topic_of_a_file_is_copied_out_of_it() {
+    if Feature::HardLinks.is_refused() {
+        return;
+    }
+    let home = Home::new("evacuation")
+        .set("cores.shard_count", "1")
+        .set("storage.journal_file_bytes", "4MiB")
+        .set("cluster.topic_defaults.batch_bytes_max", "1MiB");
+    let node = home.start();
+    let mut conn = Conn::open(home.client).unwrap();
+    conn.create_topic("bulk", 1, &[]);
+    conn.create_topic("doomed", 19, &[]);
+    let value = |offset: i64| value(0, offset).repeat(2);
+    let mut records = 0;
+    while adopted_files(&home).len() < 5 * 20 {
+        assert!(records < 500, "no journal file is adopted");
+        let bytes = batch(1_700_000_000_000, Producer::NOBODY, &[(None, Some(&value(records)))]);
+        for (topic, partition) in (0..19).map(|partition| ("doomed", partition)).chain([("bulk", 0)]) {
+            assert_eq!(conn.produce(topic, partition, &bytes).unwrap(), (NONE, records));
+        }
+        records += 1;
+    }
+    assert!(node.stop().success());
+    let node = home.start();
+    let check = || {
+        let read = Conn::open(home.client).unwrap().read_all("bulk", 0, 0);
+        assert!(read.into_iter().map(|record| record.value.unwrap()).eq((0..records).map(value)));
+    };
+    let is_in_memory = rustix::fs::statfs(&home.data).unwrap().f_type == 0x0102_1994;
+    wait_for("a spliced read", || {
+        check();
+        let (_, metrics) = http_get(home.admin, "/metrics").unwrap();
+        let has_spliced =
+            metrics.lines().any(|line| line.contains("sent_bytes_spliced") && !line.ends_with(" 0"));
+        (has_spliced || is_in_memory || Feature::Pipes.is_refused()).then_some(())
+    });
+
+    let mut delete = Command::new(env!("CARGO_BIN_EXE_highwater"));
+    assert!(
+        delete
+            .args(["topic", "delete", "doomed", "-b", &home.client.to_string()])
+            .status()
+            .unwrap()
+            .success()
+    );
+    let is_alone = || std::fs::read_dir(home.data.join("partitions")).unwrap().count() == 1;
+    wait_for("the evacuation", || (is_alone() && adopted_files(&home).is_empty()).then_some(()));
+    check();
+    assert!(node.stop().success() && inspect(&home).0);
 }
