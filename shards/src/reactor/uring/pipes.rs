@@ -247,7 +247,8 @@ pub(super) mod tests {
     fn a_file_is_in_use_until_its_unsent_pipe_expires() {
         let mut pipes = PipedWindows::default();
         let Some((path, window)) = piped_file("expiry", &mut pipes) else { return };
-        assert!(pipes.holds(&window) && !pipes.holds(&window.to_vec()) && !pipes.holds(&window[100_000..]));
+        let copy = Bytes::copy_from_slice(&window);
+        assert!(pipes.holds(&window) && !pipes.holds(&copy) && !pipes.holds(&window[100_000..]));
         let is_in_use = |path| is_in_use(path, || File::open(path));
         assert!(is_in_use(&path));
         pipes.on_time(pipes.next().unwrap());

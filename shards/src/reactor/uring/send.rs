@@ -16,8 +16,8 @@
 //! The kernel copies a send on this core, and nothing else runs meanwhile. So much is sent in pieces, one in each
 //! iteration, and the connections share a budget ([`share_of_turn`]).
 //!
-//! History whose pages wait in a pipe is spliced (`pipes.rs`). Other zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each send costs a second
-//! completion.
+//! History whose pages wait in a pipe is spliced (`pipes.rs`). Other zero-copy sends are not used: over loopback the
+//! kernel copies the bytes on delivery, and each send costs a second completion.
 
 #![expect(unsafe_code, reason = "driver: message headers carry raw addresses")]
 
