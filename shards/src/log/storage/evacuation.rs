@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use super::backlog::Backlog;
 use super::core::StorageCore;
-use super::damage::Damages;
 use super::disk_queue::StorageOp;
 use super::log::PartitionLog;
 use crate::ids::Map;
 use crate::log::Slot;
+use crate::log::checkpoint::Damage;
 use crate::log::disk::{DiskEvent, DiskOp, SegmentName};
 use crate::time::Instant;
 
@@ -65,10 +65,10 @@ fn is_sparse(live_bytes: u64, file_bytes: u64) -> bool {
 }
 
 /// Whether the segment may be written anew. Compaction would replace it anyway, and a repair needs it as it is.
-fn may_leave(core: &StorageCore, damages: &Damages, (slot, name): (Slot, SegmentName)) -> bool {
+fn may_leave(core: &StorageCore, damage: Option<&Damage>, slot: Slot, name: SegmentName) -> bool {
     let Some(log) = core.logs.live(slot).filter(|_| core.logs.has_segment(slot, name)) else { return false };
     let end = log.segments[log.segments.partition_point(|segment| segment.base < name.base)].end;
-    let is_damaged = damages.of(slot).is_some_and(|damage| {
+    let is_damaged = damage.is_some_and(|damage| {
         damage.is_tail_suspect || damage.holes.iter().any(|hole| hole.start < end && hole.end >= name.base)
     });
     !is_damaged && !log.config.compact && !log.has_unconfirmed_epochs && !core.logs.is_leaving(slot)
@@ -112,23 +112,20 @@ impl Evacuator {
     }
 
     /// Returns a segment that is to be written anew now. One that cannot be is found again by a later survey.
-    pub fn step(
+    pub fn step<'a>(
         &mut self,
         core: &mut StorageCore,
         backlog: &Backlog,
-        damages: &Damages,
+        damage_of: impl Fn(Slot) -> Option<&'a Damage>,
     ) -> Option<(Slot, SegmentName)> {
         self.due(core).filter(|&at| at <= core.now)?;
         self.next_at = Some(core.now + STEP_PAUSE);
+        let is_free = |&(slot, name): &(Slot, SegmentName)| may_leave(core, damage_of(slot), slot, name);
         if !self.leaving.is_empty() && !backlog.has_slack(core) {
             self.next_at = Some(core.now + BUSY_PAUSE);
         } else if let Some(segment) = self.leaving.pop() {
-            return may_leave(core, damages, segment).then_some(segment);
-        } else if self
-            .queue
-            .last()
-            .is_some_and(|file| !file.segments.iter().all(|&it| may_leave(core, damages, it)))
-        {
+            return Some(segment).filter(is_free);
+        } else if self.queue.last().is_some_and(|file| !file.segments.iter().all(is_free)) {
             self.queue.pop();
         } else if let Some(segment) = self.queue.last().map(|file| file.segments[0].1).or(self.sample) {
             self.is_counting_links = true;

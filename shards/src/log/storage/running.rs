@@ -483,7 +483,7 @@ impl Storage {
     fn advance_evacuation(&mut self) {
         let Self { core, agenda, backlog, damages, rewriter, compactor, .. } = self;
         if rewriter.slot().is_none()
-            && let Some((slot, name)) = agenda.evacuator.step(core, backlog, damages)
+            && let Some((slot, name)) = agenda.evacuator.step(core, backlog, |slot| damages.of(slot))
             && !compactor.is_compacting(slot)
         {
             rewriter.begin_evacuation(core, agenda, slot, name);
