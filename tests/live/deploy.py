@@ -92,8 +92,8 @@ class Deploy(unittest.TestCase):
             return set().union(*map(expand, re.findall(r"(?m)^ +([@\w-]+)$", run("systemd-analyze", "syscall-filter", name))))
 
         needed = set("""accept4 epoll_create1 epoll_ctl epoll_pwait epoll_pwait2 epoll_wait eventfd2 fadvise64 fallocate fdatasync
-            ftruncate io_uring_enter io_uring_register io_uring_setup linkat mkdirat preadv2 pwritev2 recvfrom renameat renameat2
-            sendmsg statx sync_file_range timerfd_create timerfd_gettime timerfd_settime unlinkat""".split())
+            ftruncate io_uring_enter io_uring_register io_uring_setup linkat mincore mkdirat pipe2 preadv2 pwritev2 recvfrom renameat
+            renameat2 sendmsg splice statx sync_file_range timerfd_create timerfd_gettime timerfd_settime unlinkat""".split())
         in_unit = re.search("SystemCallFilter=(.*)", (TUNING / "highwater.service").read_text())[1].split()
         self.assertEqual(needed.difference(*map(expand, in_unit)), set())
         self.assertEqual(needed.difference(*(rule["names"] for rule in PROFILE["syscalls"])), set())
