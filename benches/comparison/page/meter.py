@@ -25,8 +25,9 @@ def retention(segment_mib: int, kept_mib: int) -> list[str]:
 
 
 def create(brokers: Brokers, topic: str, durability: str, settings: Sequence[str], partitions: int = 1) -> None:
-    flags = [f"--config={each}" for each in (*brokers.durability(durability), *settings)]
-    brokers.topic_command("create", topic, f"--partitions={partitions}", *flags)
+    """Creates a topic with a replica on each node."""
+    flags = [f"--config={each}" for each in (*brokers.durability(durability), f"min.insync.replicas={min(brokers.nodes, 2)}", *settings)]
+    brokers.topic_command("create", topic, f"--partitions={partitions}", f"--replication-factor={brokers.nodes}", *flags)
 
 
 def deleted_records(brokers: Brokers, topic: str) -> int:
