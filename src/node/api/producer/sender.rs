@@ -345,13 +345,9 @@ impl Sender {
     fn work(&self, state: &mut State, index: usize) {
         let now = self.env.now();
         let queue = &mut state.queues[index].0;
-        let is_held = queue.coalesces(now).is_some_and(|interest| {
-            let this = self.this.clone();
-            interest.hold(move || {
-                this.upgrade().iter().for_each(|this| this.with(|state| this.work(state, index)))
-            })
-        });
-        if !is_held
+        let this = self.this.clone();
+        let release = move || this.upgrade().map_or((), |this| this.with(|state| this.work(state, index)));
+        if !queue.holds(now, release)
             && !queue.is_idle()
             && let Err(error) = self.send(queue, index as u32, now)
         {

@@ -15,7 +15,7 @@ use highwater_shards::mail::{Appended, PartitionError};
 use highwater_shards::time::Instant;
 
 use super::delivery::{BatchTicket, Delivery};
-use crate::api::coalescing::{CoalescingWindow, WaiterInterest};
+use crate::api::coalescing::CoalescingWindow;
 use crate::api::handle_env::ProducerIdAndEpoch;
 use crate::api::record::Record;
 use crate::handle::{Error, ErrorKind, Outcome};
@@ -214,10 +214,17 @@ impl PartitionSendQueue {
         self.is_offline || (!self.sealed.is_empty() && self.moved_at + STALLED_AFTER <= now)
     }
 
-    /// If the next batch should wait for further records, returns who waits for it.
-    pub fn coalesces(&self, now: Instant) -> Option<&WaiterInterest> {
-        self.coalescing.holds_until(now).filter(|_| self.sealed.is_empty() && self.open.len() == 1)?;
-        Some(&self.open[0].batch.ticket.interest)
+    /// Returns whether the next batch waits for further records. If so, `release` is called when somebody begins to wait
+    /// for any batch, since the caller has then refilled its window. Else a window would split into five small batches.
+    pub fn holds(&self, now: Instant, release: impl Fn() + Clone + Send + Sync + 'static) -> bool {
+        let unanswered = self.sealed.iter().filter(|of| of.stage != Stage::Acknowledged);
+        let mut batches = unanswered.map(|of| &of.batch).chain(self.open.iter().map(|of| &of.batch));
+        self.coalesces_until(now).is_some() && batches.all(|of| of.ticket.interest.hold(release.clone()))
+    }
+
+    fn coalesces_until(&self, now: Instant) -> Option<Instant> {
+        let repeats = |of: &SealedBatch| matches!(of.stage, Stage::Unsent | Stage::Refused(_));
+        self.coalescing.holds_until(now).filter(|_| self.open.len() == 1 && !self.sealed.iter().any(repeats))
     }
 
     /// Returns the next batch for the leader of `epoch`, with the number of this attempt. Call it until it has none.
@@ -449,7 +456,7 @@ impl PartitionSendQueue {
 
     /// Returns when to call [`Self::on_timeout`] and [`Self::poll_send`].
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        let held = self.coalescing.holds_until(now).filter(|_| self.coalesces(now).is_some());
+        let held = self.coalesces_until(now);
         let pauses =
             [Some(self.retries_at), self.lingers_until, held].into_iter().flatten().filter(|at| now < *at);
         Some(pauses.fold(self.deadline()?, Instant::min))

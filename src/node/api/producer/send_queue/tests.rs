@@ -89,6 +89,26 @@ fn one_batch_is_in_flight_until_this_leader_knows_the_producer_and_then_five() {
 }
 
 #[test]
+fn a_caller_refills_its_window_in_one_batch_while_others_are_in_flight() {
+    let mut rig = Rig::known();
+    let [mut first, mut second] = [rig.send(), rig.send()];
+    assert!(first.wait_for(Duration::ZERO).is_none());
+    rig.pass(Duration::from_micros(200));
+    rig.ack(2, 1);
+    let (released, releases) = std::sync::mpsc::channel();
+    let release = move || released.send(()).unwrap();
+    for _ in 0..3 {
+        rig.push();
+        assert!(rig.queue.holds(rig.now, release.clone()));
+    }
+    assert_eq!(rig.queue.poll_timeout(rig.now), Some(rig.now + Duration::from_micros(200)));
+    assert!(second.wait_for(Duration::ZERO).is_none());
+    assert_eq!(releases.try_iter().count(), 1);
+    assert!(!rig.queue.holds(rig.now, release));
+    assert_eq!(rig.sent(), [(0, 3, 3)]);
+}
+
+#[test]
 fn batches_are_repeated_in_order_with_their_sequence_numbers() {
     let mut rig = Rig::known();
     (0..3).for_each(|_| drop(rig.send()));
