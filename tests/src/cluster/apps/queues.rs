@@ -426,7 +426,8 @@ impl QueueLoad {
         }
     }
 
-    /// Lets a successor finish jobs that the deposed leader's log lacks, and then makes that one take the ledger back.
+    /// Lets a successor finish jobs that the deposed leader has in stock, has handed out, or lacks. That one is then asked
+    /// for jobs, writes a stale entry, and takes the ledger back.
     async fn outrun(
         self: &Rc<Self>,
         writer: &mut TopicWriter,
@@ -463,12 +464,21 @@ impl QueueLoad {
         )
         .await;
         env.rest(30..60).await;
+        join(self.produce_batch(writer, partition), write(at_old)).await;
+        let take = |records| QueueRequest::Take(TakeLimits { records, bytes: 1 << 20, has_company: false });
+        let QueueReply::Taken { acquired: held, .. } = self.call(at_old, take(1)).await else { return None };
         write(at_old).await;
         env.intervene(Intervention::Fault(SimFault::Cut(controller, old), env.config.session));
         env.commit(elect(partition, new)?).await;
         env.rest(50..100).await;
         join(self.produce_batch(writer, partition), write(at_new)).await;
-        env.within(150 * MS, self.accept_all(at_new)).await;
+        env.within(MS * env.pick(&[20_u32, 150]), self.accept_all(at_new)).await;
+        let mut releases = Vec::new();
+        for (offset, _) in each(&held) {
+            self.checker(partition).on_verdict(at_old.worker, offset, AcknowledgeType::Release);
+            AckRange { first: offset, last: offset, kind: AcknowledgeType::Release }.push(&mut releases);
+        }
+        join(self.call(at_old, QueueRequest::Settle(releases)), self.call(at_old, take(100))).await;
         write(at_old).await;
         self.call(at_old, QueueRequest::Describe).await;
         write(at_old).await;
