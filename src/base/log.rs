@@ -15,13 +15,18 @@ impl Target {
         let mut target = Self { bytes: [0; 96], len: 0 };
         target.push("highwater");
         let (_, rest) = module.split_at("highwater_".len());
-        // The modules of these two crates stand at the top.
-        match rest.as_bytes() {
-            [b'b', b'a', b's', b'e', ..] | [b'n', b'o', b'd', b'e', ..] => target.push(rest.split_at(4).1),
-            _ => {
-                target.push("::");
-                target.push(rest);
-            }
+        if let Some(rest) = strip_prefix(rest, "node::runtime::admin::") {
+            // Released versions have these modules directly in `runtime`.
+            target.push("::runtime::");
+            target.push(rest);
+        } else if let (Some(rest), _) | (_, Some(rest)) =
+            (strip_prefix(rest, "base"), strip_prefix(rest, "node"))
+        {
+            // The modules of these two crates stand at the top.
+            target.push(rest);
+        } else {
+            target.push("::");
+            target.push(rest);
         }
         target
     }
@@ -38,6 +43,14 @@ impl Target {
             Ok(path) => path,
             Err(_) => panic!("it is made of whole strings"),
         }
+    }
+}
+
+/// `str::strip_prefix` is not `const`.
+const fn strip_prefix<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
+    match text.split_at_checked(prefix.len()) {
+        Some((head, rest)) if head.eq_ignore_ascii_case(prefix) => Some(rest),
+        _ => None,
     }
 }
 
@@ -84,6 +97,7 @@ mod tests {
             ("highwater_raft", "highwater::raft"),
             ("highwater_raft::log::db", "highwater::raft::log::db"),
             ("highwater_node::runtime::boot", "highwater::runtime::boot"),
+            ("highwater_node::runtime::admin::http::guard", "highwater::runtime::http::guard"),
             ("highwater_base::descriptors", "highwater::descriptors"),
         ] {
             assert_eq!(Target::of(module).as_str(), path);

@@ -103,7 +103,7 @@ fn with_crates(filter: Targets) -> Targets {
     let crates = filter.iter().filter_map(|(target, level)| {
         let path = target.strip_prefix("highwater::")?;
         match path.split("::").next()? {
-            "control" | "groups" | "kafka" | "metadata" | "net" | "shards" => {
+            "control" | "groups" | "host" | "kafka" | "metadata" | "net" | "services" | "shards" | "tier" => {
                 Some((format!("highwater_{path}"), level))
             }
             "swim" => Some((path.replacen("swim", "highwater_gossip", 1), level)),
