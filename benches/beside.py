@@ -112,14 +112,14 @@ def parse() -> argparse.Namespace:
         parser.error(f"{options.omb} is no checkout of the OpenMessaging Benchmark")
     if options.other == "mqtt":
         if not options.mqtt.is_file():
-            parser.error(f"{options.mqtt} is missing: cargo build --profile dist --bin highwater-mqtt")
+            parser.error(f"{options.mqtt} is missing: cargo build --profile dist -p highwater-mqtt")
         return options
     others = [] if options.other in ("kafka", "aeron", "queues", "mirror", "epoll", "alone", "plain") else [Path(options.other)]
     others += [options.baseline] if options.baseline else []
     clients = {"aeron": [options.ledger], "queues": []}.get(options.other, [options.bench])
     for program in (options.node, *clients, *others):
         if not program.is_file():
-            parser.error(f"{program} is missing: cargo build --profile dist --bin highwater --bin highwater-bench --example ledger")
+            parser.error(f"{program} is missing: docs/measuring.md has the commands that build it")
     return options
 
 

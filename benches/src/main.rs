@@ -88,6 +88,7 @@ mod groups;
 mod kafka;
 mod load;
 mod metadata;
+mod poller;
 mod report;
 mod results;
 mod run;

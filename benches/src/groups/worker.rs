@@ -12,8 +12,7 @@ use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
 use highwater::kafka::api::ApiKey;
-use rustix::buffer::spare_capacity;
-use rustix::event::{Timespec, epoll};
+use rustix::event::epoll;
 
 use super::link::{MemberLink, SentGroupRequest};
 use super::member::{BenchMember, GroupRequestOutcome};
@@ -230,10 +229,9 @@ impl GroupWorker {
         let release_ns = self.load.as_ref().and_then(|load| load.source.next_release_ns());
         let until = [timer_ns, release_ns].into_iter().flatten().fold(self.next_housekeeping_ns, u64::min);
         let wait_ns = until.saturating_sub(now);
-        let timeout = Timespec { tv_sec: (wait_ns / SECOND) as i64, tv_nsec: (wait_ns % SECOND) as _ };
         let mut events: Vec<epoll::Event> = Vec::with_capacity(EVENTS_MAX);
-        match epoll::wait(&self.poller, spare_capacity(&mut events), Some(&timeout)) {
-            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+        match crate::poller::wait(&self.poller, &mut events, wait_ns) {
+            Ok(()) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(LoadWireError::Stopped(format!("epoll failed: {error}"))),
         }
         for event in &events {

@@ -9,14 +9,13 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use rustix::buffer::spare_capacity;
-use rustix::event::{Timespec, epoll};
+use rustix::event::epoll;
 
 use super::connection::LoadConnection;
 use super::io::ReadState;
 use super::recorder::{IntervalRecorder, MeasuredWindow};
 use super::schedule::LoadPacing;
-use super::{LoadWire, LoadWireError, RunClock, SECOND};
+use super::{LoadWire, LoadWireError, RunClock};
 use crate::socket::BrokerSocket;
 pub use source::LoadSource;
 
@@ -255,10 +254,9 @@ impl<W: LoadWire> LoadWorker<W> {
                 }
             }
             let wait_ns = if is_hot { 0 } else { self.sleep_until(now).saturating_sub(now) };
-            let timeout = Timespec { tv_sec: (wait_ns / SECOND) as i64, tv_nsec: (wait_ns % SECOND) as _ };
             events.clear();
-            match epoll::wait(&poller, spare_capacity(&mut events), Some(&timeout)) {
-                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+            match crate::poller::wait(&poller, &mut events, wait_ns) {
+                Ok(()) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(stopped(error)),
             }
             for event in &events {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::floor::echo::EchoWire;
+use crate::load::SECOND;
 use crate::load::recorder::{IntervalStats, LatencyKind, RunPhase, WorkerReport};
 use crate::load::schedule::OpenLoopSchedule;
 use std::io::{Read, Write};
