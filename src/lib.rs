@@ -27,7 +27,7 @@
 //!
 //! What this documentation shows is the supported API. [`config`] has all settings of a node, and [`metadata`] and
 //! [`shards`] the types that a protocol of your own works with. The other public items are plumbing between Highwater's
-//! crates, which `RUSTDOCFLAGS="--cfg internals"` shows.
+//! crates, which `RUSTDOCFLAGS="--cfg internals" cargo doc --workspace` shows.
 //!
 //! `config` and the parts without a feature are always compiled. The default features add all the rest; `docs/embed.md`
 //! lists them under "Cargo features".

@@ -51,6 +51,7 @@ const PACKAGES: [Package; 2] = [
             ("marks", Pure(0)),
             ("quorum", Pure(0)),
             ("repair", Pure(0)),
+            ("sort", Pure(0)),
             ("stats", Pure(0)),
             ("tier", Pure(0)),
             ("observation", Pure(0)),
@@ -608,6 +609,21 @@ fn the_drivers_log_under_the_paths_that_users_filter_by() {
         paths(&tokens(&fs::read_to_string(file).unwrap())).iter().any(|(_, path)| is_macro(path))
     });
     assert!(files.is_empty(), "log with the macros of `highwater_base`: {files:?}");
+}
+
+/// rustdoc ignores the attribute of a `pub use` when it shows a module of another crate, as the facade has it do.
+#[test]
+fn items_are_hidden_where_they_are_defined() {
+    for file in
+        ["node/api/mod.rs", "node/config/mod.rs", "node/runtime/mod.rs", "raft/lib.rs", "replication/lib.rs"]
+    {
+        let source = fs::read_to_string(Path::new(ROOT).join("src").join(file)).unwrap();
+        let items = source.split("doc(hidden)").skip(1).filter_map(|rest| rest.lines().nth(1));
+        // A second name of a type is as hidden as the type. `metadata` shows `DiskId` anyway.
+        let is_shown =
+            |item: &&str| item.starts_with("pub use ") && !item.contains(" as ") && !item.contains("DiskId");
+        assert_eq!(Vec::from_iter(items.filter(is_shown)), [""; 0], "{file}");
+    }
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub mod refusals;
 pub mod repair;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod shard;
+#[doc(hidden)]
+pub mod sort;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod stats;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -24,7 +24,6 @@ mod refill;
 mod reservations;
 mod shard_balancer;
 mod shard_load;
-mod sort;
 
 pub use self::core::{Control, ControlConfig, ControlStats};
 #[doc(hidden)]

@@ -7,10 +7,9 @@ use std::fmt;
 use highwater_metadata::image::Image;
 use highwater_metadata::topic_config::settings;
 use highwater_shards::ids::{NodeId, PartitionIndex};
+use highwater_shards::sort;
 use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
-
-use crate::sort;
 
 /// Maximum number of topics that an outage names.
 const TOPICS_MAX: usize = 3;

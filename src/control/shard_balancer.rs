@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use highwater_shards::handoff::Load;
 use highwater_shards::ids::{Map, PartitionId, ShardId};
+use highwater_shards::sort;
 use highwater_shards::time::Instant;
-
-use crate::sort;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A shard that uses less of a core is left alone.

@@ -11,10 +11,10 @@
 //! This module runs on the control core, and is pure and deterministic.
 
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId};
+use highwater_shards::sort;
 use litemap::LiteMap;
 
 use crate::reservations::Reservations;
-use crate::sort;
 use highwater_metadata::image::{Image, PartitionState, Topic};
 
 /// The preferred leader of a partition, or `None` if the metadata does not have the partition.

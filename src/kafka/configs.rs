@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use highwater_metadata::collect::Collect as _;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::NodeId;
+use highwater_shards::sort;
 
 use super::api::ApiKey;
 use super::errors::ErrorCode;
@@ -101,7 +102,7 @@ pub(super) fn describe(
             Ok(mut entries) => {
                 let keys = resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
                 entries.retain(|entry| keys.is_none_or(|keys| keys.contains(&entry.name)));
-                entries.sort_by(|a, b| a.name.cmp(&b.name));
+                sort::by(&mut entries, |a, b| a.name.cmp(&b.name));
                 for entry in &mut entries {
                     entry.synonyms.retain(|_| request.include_synonyms);
                     entry.documentation.take_if(|_| !request.include_documentation);

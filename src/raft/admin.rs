@@ -23,6 +23,7 @@ const PROMOTE_LAG_MAX: u64 = 1000;
 /// Why a change of the Raft group failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
+#[cfg_attr(not(internals), doc(hidden))]
 pub enum AdminError {
     /// The request needs the Raft leader, and this node is not the leader. The message names the leader, if known.
     #[error("this node is not the metadata leader; {}", match leader {

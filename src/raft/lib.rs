@@ -2,8 +2,8 @@
 //! implements the protocol, and redb stores the log.
 //!
 //! This driver runs on the control core, in a `LocalSet` of its tokio runtime. A dedicated thread writes and flushes
-//! the log, and snapshots use the runtime's blocking threads. Other modules use the group through [`Raft`] and
-//! [`Event`], and messages to other nodes go through [`highwater_net`].
+//! the log, and snapshots use the runtime's blocking threads. Other modules use the group through `Raft` and
+//! `Event`, and messages to other nodes go through `highwater::net`.
 //!
 //! In the data directory, `raft/log.*` holds the votes and log entries. `raft/snapshot` holds the metadata image (the
 //! cluster's complete metadata) as of some log index. The current state exists only in memory: the control loop owns
@@ -21,6 +21,7 @@ mod heartbeat;
 pub mod host;
 mod log;
 mod metrics;
+mod network;
 mod older_copy;
 mod owner;
 mod peer;
@@ -51,6 +52,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, Revision};
 use openraft::async_runtime::WatchReceiver as _;
@@ -58,26 +60,23 @@ use openraft::{Config, Instant as _, SnapshotPolicy};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
-#[cfg_attr(not(internals), doc(hidden))]
 pub use self::admin::AdminError;
 pub use self::admin::{Progress, Status};
 use self::applied_state::{AppliedState, ApplyEffect};
 use self::cold_start::{ElectionWait, VoteGate, VoterPoller};
 use self::heartbeat::HeartbeatResponder;
 use self::host::{Folder, ThreadWorkers, Workers};
-#[cfg_attr(not(internals), doc(hidden))]
 pub use self::log::LogBatchCounts;
 use self::log::{LogReader, UnstartedLog};
 use self::metrics::RaftCounters;
-#[cfg_attr(not(internals), doc(hidden))]
 pub use self::metrics::RaftStats;
+use self::network::AnyNetwork;
 use self::older_copy::ProposalTagger;
 use self::owner::{OwnerEvent, RecoverableState, StateOwner};
 use self::peer::RaftClientFactory;
 use self::propose::{Proposer, QueuedProposal};
 use self::serve::{LeaderContact, RaftServer, SnapshotTransfers};
 use self::snapshot::SnapshotFile;
-#[cfg_attr(not(internals), doc(hidden))]
 pub use self::state::REPLACED_BY_SNAPSHOT;
 use self::state::RaftShared;
 pub use self::store::{StateMachine, Store, StoreConfig};
@@ -93,7 +92,6 @@ use highwater_store::error::StoreErrorCause;
 use highwater_store::folder::FsFolder;
 use highwater_store::{StoreError, write_ahead};
 
-#[cfg_attr(not(internals), doc(hidden))]
 pub use self::wire::{APPEND, PRE_VOTE, PROPOSE, SNAPSHOT_CHUNK, TRANSFER_LEADER, VOTE};
 
 // The name that released versions have for this type.
@@ -446,14 +444,27 @@ impl Raft {
         workers: Rc<dyn Workers>,
     ) -> Result<(Self, mpsc::Receiver<Event>), RaftError> {
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
-        Ok((Self::start_for(StateOwner::Control(events), config, storage, net, workers).await?, inbox))
+        let raft =
+            Self::start_for(StateOwner::Control(events), config, storage, Rc::new(net), workers).await?;
+        Ok((raft, inbox))
     }
 
-    async fn start_for(
+    /// The future is boxed, since each crate that awaits an `async fn` compiles it again, with all that it calls.
+    fn start_for(
         owner: StateOwner,
         config: RaftConfig,
         storage: Storage,
-        net: impl Network,
+        net: AnyNetwork,
+        workers: Rc<dyn Workers>,
+    ) -> LocalBoxFuture<'static, Result<Self, RaftError>> {
+        Box::pin(Self::start_tasks(owner, config, storage, net, workers))
+    }
+
+    async fn start_tasks(
+        owner: StateOwner,
+        config: RaftConfig,
+        storage: Storage,
+        net: AnyNetwork,
         workers: Rc<dyn Workers>,
     ) -> Result<Self, RaftError> {
         runtime::seed(config.seed);
@@ -505,7 +516,7 @@ impl Raft {
             pause: config.heartbeat / 2,
             contact_timeout: silence,
         };
-        let asking = poller.begin(election_wait).await.map(tokio::task::spawn_local);
+        let asking = poller.begin(election_wait).await.map(spawn_local);
         let flushing = election_wait.map(|_| spawn_local(reader.clone().flush_commits(config.heartbeat / 2)));
         let server = RaftServer {
             gate,

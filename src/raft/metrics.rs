@@ -21,6 +21,7 @@ const BATCH_MAX: u64 = 1_000_000;
 /// Counters and histograms of the Raft group since it started on this node. Times are in ns.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
+#[cfg_attr(not(internals), doc(hidden))]
 pub struct RaftStats {
     /// Number of proposals made on this node, not counting retries.
     pub proposals: u64,

@@ -1,4 +1,4 @@
-//! Sends openraft's messages to other nodes, over [`Network`].
+//! Sends openraft's messages to other nodes, over the network.
 //!
 //! This code runs on the control core. openraft does not validate responses, so this module turns any response that
 //! violates the protocol into an error.
@@ -26,8 +26,9 @@ use super::state::WholeSnapshot;
 use super::stop::{STOPPING, StopFlag};
 use super::types::{DiskId, Member, TypeConfig, Vote, node_id};
 use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy};
+use crate::network::AnyNetwork;
 use highwater_control::membership::VACANT;
-use highwater_net::{CallError, Class, Network};
+use highwater_net::{CallError, Class};
 
 /// Maximum number of appends in flight to one node.
 const APPENDS_IN_FLIGHT: usize = 4;
@@ -49,8 +50,8 @@ type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + 'a>>;
 type BoxStream<'a, T> = std::pin::Pin<Box<dyn Stream<Item = T> + 'a>>;
 
 /// Creates the clients for calls to other nodes.
-pub(super) struct RaftClientFactory<N> {
-    pub net: N,
+pub(super) struct RaftClientFactory {
+    pub net: AnyNetwork,
     pub counters: RaftCounters,
     pub workers: Rc<dyn Workers>,
     pub acknowledged: Rc<MemberAcks>,
@@ -60,8 +61,8 @@ pub(super) struct RaftClientFactory<N> {
 
 /// A client for calls to one node.
 #[derive(Clone)]
-pub(super) struct RaftClient<N> {
-    net: N,
+pub(super) struct RaftClient {
+    net: AnyNetwork,
     counters: RaftCounters,
     workers: Rc<dyn Workers>,
     /// The node to call, or `None` if its openraft id is not a valid node id.
@@ -73,8 +74,8 @@ pub(super) struct RaftClient<N> {
     gate: Rc<VoteGate>,
 }
 
-impl<N: Network> RaftClientFactory<N> {
-    fn peer(&self, to: u64, member: &Member, class: Class) -> RaftClient<N> {
+impl RaftClientFactory {
+    fn peer(&self, to: u64, member: &Member, class: Class) -> RaftClient {
         // openraft keeps a vacancy's clients for the disk that fills it, so an earlier such disk has the same key.
         if let Some(node) = node_id(to).filter(|_| member.disk == VACANT) {
             self.acknowledged.forget((node, VACANT));
@@ -96,18 +97,18 @@ impl<N: Network> RaftClientFactory<N> {
     }
 }
 
-impl<N: Network> RaftNetworkFactory<TypeConfig> for RaftClientFactory<N> {
-    type Network = RaftClient<N>;
+impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: u64, node: &Member) -> RaftClient<N> {
+    async fn new_client(&mut self, target: u64, node: &Member) -> RaftClient {
         self.peer(target, node, Class::Append)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> RaftClient<N> {
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> RaftClient {
         self.peer(target, node, Class::Urgent)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &Member) -> RaftClient<N> {
+    async fn new_snapshot_client(&mut self, target: u64, node: &Member) -> RaftClient {
         self.peer(target, node, Class::Bulk)
     }
 }
@@ -116,7 +117,7 @@ fn protocol_error(what: &str) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(what))
 }
 
-impl<N: Network> RaftClient<N> {
+impl RaftClient {
     async fn ask<B: Body>(
         &self,
         class: Class,
@@ -125,7 +126,8 @@ impl<N: Network> RaftClient<N> {
         deadline: Duration,
     ) -> RpcResult<B::Answer> {
         let Some(to) = self.to else { return Err(protocol_error("a member has an invalid node id")) };
-        let answer = self.stop.or(self.net.call(to, class, kind, wire::encode(kind, body), deadline)).await;
+        let answer =
+            self.stop.or(self.net.request(to, class, kind, wire::encode(kind, body), deadline)).await;
         let answer = answer.ok_or_else(|| RPCError::Unreachable(Unreachable::from_string(STOPPING)))?;
         let bytes = answer.map_err(|error| match &error {
             CallError::Unreachable(..) | CallError::Rejected { .. } => {
@@ -241,7 +243,7 @@ impl<N: Network> RaftClient<N> {
     }
 }
 
-impl<N: Network> RaftNetworkV2<TypeConfig> for RaftClient<N> {
+impl RaftNetworkV2<TypeConfig> for RaftClient {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
@@ -338,6 +340,7 @@ mod tests {
     use std::collections::VecDeque;
 
     use bytes::Bytes;
+    use highwater_net::Network;
 
     use super::super::host::ThreadWorkers;
     use super::super::types::{LogEntry, LogId};
@@ -378,7 +381,7 @@ mod tests {
         use AppendEntriesResponse::{Conflict, Success};
         let answers = Answers(Rc::new(RefCell::new([Success, Conflict].into())));
         let peers = RaftClientFactory {
-            net: answers,
+            net: Rc::new(answers),
             counters: RaftCounters::default(),
             workers: Rc::new(ThreadWorkers),
             acknowledged: Rc::default(),
@@ -395,7 +398,7 @@ mod tests {
             assert!(matches!(answers[0], Ok(Ok(Some(id))) if id.index == 8), "{:?}", answers[0]);
             assert!(answers[1].is_err() && answers.len() == 2, "{answers:?}");
             let answers = Answers(Rc::new(RefCell::new([Conflict].into())));
-            let peers = RaftClientFactory { net: answers, acknowledged: Rc::default(), ..peers };
+            let peers = RaftClientFactory { net: Rc::new(answers), acknowledged: Rc::default(), ..peers };
             let option = RPCOption::new(Duration::from_secs(1));
             let mut peer = peers.peer(2, &Member::default(), Class::Append);
             let answers = peer.stream_append(stream::iter([append(9)]), option).await.unwrap();

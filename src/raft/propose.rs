@@ -24,8 +24,9 @@ use super::serve::answer_of;
 use super::state::{LocalProposal, RaftShared};
 use super::types::{Payload, Tag, node_id};
 use super::wire::{self, Propose, ProposeAnswer};
+use crate::network::AnyNetwork;
 use highwater_control::ProposalId;
-use highwater_net::{CallError, Class, Network};
+use highwater_net::{CallError, Class};
 
 /// How long a proposal is retried while no leader accepts it.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,10 +49,10 @@ pub(super) struct QueuedProposal {
     pub since: std::time::Instant,
 }
 
-pub(super) struct Proposer<N> {
+pub(super) struct Proposer {
     pub node: NodeId,
     pub group: RaftGroup,
-    pub net: N,
+    pub net: AnyNetwork,
     pub shared: Rc<RaftShared>,
     pub counters: RaftCounters,
 }
@@ -66,7 +67,7 @@ enum ProposeOutcome {
     NotTaken(String),
 }
 
-impl<N: Network> Proposer<N> {
+impl Proposer {
     pub async fn run(self, mut proposal_queue: mpsc::Receiver<QueuedProposal>) {
         while let Some(queued) = proposal_queue.recv().await {
             let tag = self.shared.incarnation.next();
@@ -152,7 +153,7 @@ impl<N: Network> Proposer<N> {
                 let body = wire::encode(wire::PROPOSE, &Propose(payload.clone()));
                 let answer = tokio::select! {
                     biased;
-                    answer = self.net.call(leader, Class::Append, wire::PROPOSE, body, FORWARD_TIMEOUT) => answer,
+                    answer = self.net.request(leader, Class::Append, wire::PROPOSE, body, FORWARD_TIMEOUT) => answer,
                     () = self.wait_for_other_leader(leader) => return ProposeOutcome::Unknown,
                 };
                 match answer {

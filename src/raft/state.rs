@@ -31,6 +31,7 @@ const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 
 /// The reason reported when this node proposed a change and then caught up from a snapshot that already includes it.
 /// The change was applied, but this node never saw the log entry and so does not know the result.
+#[cfg_attr(not(internals), doc(hidden))]
 pub const REPLACED_BY_SNAPSHOT: &str =
     "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
 

@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::types::{TypeConfig, raft_id};
 use super::wire::{self, TRANSFER_LEADER};
 use super::{AdminError, Raft};
-use highwater_net::{CallError, Class, Network};
+use crate::network::AnyNetwork;
+use highwater_net::{CallError, Class};
 
 /// Polling interval while waiting for a new leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -28,10 +29,10 @@ type LeaderTransferBody = TransferLeaderRequest<TypeConfig>;
 pub(super) type LeaderTransferFn =
     Box<dyn Fn(NodeId, &LeaderTransferBody) -> LocalBoxFuture<'static, Result<Bytes, CallError>>>;
 
-pub(super) fn request_over(net: impl Network, deadline: Duration) -> LeaderTransferFn {
+pub(super) fn request_over(net: AnyNetwork, deadline: Duration) -> LeaderTransferFn {
     Box::new(move |to, body| {
         let (net, body) = (net.clone(), wire::encode(TRANSFER_LEADER, body));
-        Box::pin(async move { net.call(to, Class::Urgent, TRANSFER_LEADER, body, deadline).await })
+        Box::pin(async move { net.request(to, Class::Urgent, TRANSFER_LEADER, body, deadline).await })
     })
 }
 

@@ -22,6 +22,7 @@ use super::types::{LogId, Payload, TypeConfig, Vote};
 use highwater_metadata::envelope::{self, EnvelopeError, Schema};
 
 /// Call kind of AppendEntries, from a leader to a follower.
+#[cfg_attr(not(internals), doc(hidden))]
 pub const APPEND: u16 = 0x0101;
 /// Call kind of a candidate's vote request.
 pub const VOTE: u16 = 0x0102;

@@ -7,8 +7,7 @@ use std::ops::Range;
 
 use highwater_metadata::tiers::{Extent, Span};
 use highwater_shards::ids::{LeaderEpoch, Map, Offset, PartitionIndex};
-
-use crate::sort;
+use highwater_shards::sort;
 
 /// No upload gets an object number from here on.
 pub(crate) const FIRST_GAP_NUMBER: u64 = 1 << 63;

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use highwater_metadata::envelope;
 use highwater_metadata::image::Image;
+use highwater_shards::sort;
 
 use crate::format::{CLUSTERS, SIGN, TOPICS};
 use crate::monitor::TierActivity;
 use crate::objects::{GENERATIONS, inventories};
-use crate::sort;
 use crate::{Fault, Tier, World};
 
 const OWNERS: &str = "owners";

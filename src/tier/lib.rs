@@ -22,7 +22,6 @@ mod reader;
 mod repair;
 mod restore;
 mod scrub;
-mod sort;
 mod spans;
 #[cfg(test)]
 mod tests;

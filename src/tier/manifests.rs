@@ -11,11 +11,11 @@ use highwater_metadata::snapshot;
 use highwater_metadata::tiers::Folder;
 use highwater_metadata::topic_config::whole_log;
 use highwater_shards::ids::Revision;
+use highwater_shards::sort;
 use highwater_shards::time::Instant;
 
 use crate::format::{cluster_folder, manifest_name, manifest_number};
 use crate::objects::{GENERATIONS, REFRESH_INTERVALS};
-use crate::sort;
 use crate::{Fault, Listed, Tier, World};
 
 /// The last metadata that this node has saved.

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use highwater_metadata::envelope;
+use highwater_shards::sort;
 use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
 
 use crate::format::{self, OFFSETS, cluster_folder, offsets_number};
 use crate::monitor::TierActivity;
 use crate::objects::{GENERATIONS, REFRESH_INTERVALS};
-use crate::sort;
 use crate::{Fault, Listed, Tier, World};
 
 /// After so many intervals without a group, the node asks whether it is deleted.

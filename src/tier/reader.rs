@@ -11,6 +11,7 @@ use highwater_shards::batch;
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId};
 use highwater_shards::mail::tier::TierJob;
 use highwater_shards::mail::{Answer, EpochEnd, Located, PartitionError, ReadEnds, ReadError, ReadOut};
+use highwater_shards::sort;
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::Aborted;
 
@@ -18,7 +19,6 @@ use crate::cache::{IDLE_TIME, RUN_BYTES_MAX, bytes_of, run_of};
 use crate::format::{INDEX, SpanIndex, batches};
 use crate::monitor::TierActivity;
 use crate::repair::cause;
-use crate::sort;
 use crate::spans::{PartitionSpan, SpanSource, SpanWalk};
 use crate::{Fault, Tier, World};
 

@@ -11,11 +11,11 @@ use futures_util::future::join3;
 use highwater_metadata::image::Image;
 use highwater_metadata::tiers::Span;
 use highwater_shards::ids::{Offset, PartitionId};
+use highwater_shards::sort;
 use serde::{Deserialize, Serialize};
 
 use crate::monitor::TierActivity;
 use crate::objects::{is_listed, unless_lost};
-use crate::sort;
 use crate::spans::{PartitionSpan, SpanWalk};
 use crate::{Fault, Tier, World};
 

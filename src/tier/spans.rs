@@ -12,12 +12,12 @@ use futures_util::future::{LocalBoxFuture, Shared, try_join_all};
 use highwater_metadata::envelope::Schema;
 use highwater_metadata::tiers::{Folder, Garbage, History, Span};
 use highwater_shards::ids::{Offset, PartitionIndex};
+use highwater_shards::sort;
 use serde::de::DeserializeOwned;
 
 use crate::chain::{chain, gap, is_gap};
 use crate::format::{self, PAGE, object_name, patch_folder};
 use crate::objects::unless_lost;
-use crate::sort;
 use crate::{Fault, Tier, World};
 
 /// How long the patches of a span are remembered, and a page that was rebuilt.

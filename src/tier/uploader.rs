@@ -19,11 +19,11 @@ use highwater_metadata::topic_config::is_copied;
 use highwater_shards::ids::{Map, Offset, PartitionId, ProducerId, TopicId};
 use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Answer, Op};
+use highwater_shards::sort;
 use highwater_shards::time::Instant;
 
 use crate::format::{ObjectLabel, ObjectWriter, object_name};
 use crate::monitor::TierActivity;
-use crate::sort;
 use crate::{Fault, REQUEST_TIME_MAX, Tier, World};
 
 const SURVEY_EVERY: Duration = Duration::from_millis(250);

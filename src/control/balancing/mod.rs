@@ -21,6 +21,7 @@ use highwater_metadata::declarations::RACK_AWARE;
 use highwater_metadata::image::{FeatureLevel, Image, PartitionState};
 use highwater_metadata::request::Refusal;
 use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::sort;
 use highwater_shards::time::Instant;
 use litemap::LiteMap;
 
@@ -32,7 +33,6 @@ use self::model::{is_whole, target};
 
 pub use self::planner::{BalancePlan, Blocker, Goal, NodeTotals, PlannedMove, plan, plan_with};
 pub use self::status::{BalancerStatus, ShownMove};
-use crate::sort;
 
 /// Unless it is urgent, a plan is carried out once there has been something to do for this many intervals. So nodes
 /// that join one after the other get one plan.

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use highwater_metadata::balance::MoveReason;
 use highwater_metadata::image::{Image, Topic};
 use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::sort;
 
 use super::loads::ClusterLoads;
 use super::model::{BYTES, COUNT, ClusterModel, DISK_MARGIN, ModelPartition, TRAFFIC};
 use super::search::{AT_REST, BalancedRole, LocalSearch, SETTLING, Thresholds};
-use crate::sort;
 
 #[derive(Clone, Copy)]
 #[non_exhaustive]

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 
 use highwater_metadata::balance::{Measure, MoveReason};
+use highwater_shards::sort;
 
 use super::model::{BYTES, COUNT, ClusterModel, PartitionWeight, TRAFFIC};
 use super::shares;
-use crate::sort;
 
 /// Deviations, as parts of a node's share.
 #[derive(Clone, Copy, Debug)]

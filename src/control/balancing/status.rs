@@ -2,10 +2,10 @@
 
 use highwater_metadata::image::Image;
 use highwater_shards::ids::NodeId;
+use highwater_shards::sort;
 use serde::{Deserialize, Serialize};
 
 use super::{BalanceMode, BalancePlan, PlannedMove};
-use crate::sort;
 
 /// Maximum number of topics that a sentence names.
 const TOPICS_MAX: usize = 10;

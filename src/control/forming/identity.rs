@@ -6,13 +6,12 @@
 use std::hash::Hasher as _;
 
 use highwater_shards::ids::NodeId;
+use highwater_shards::sort;
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::{Hasher128 as _, SipHasher24};
 
 pub use highwater_metadata::cluster_id::{ClusterId, NotAClusterId};
 use highwater_metadata::image::{DiskId, Endpoint};
-
-use crate::sort;
 
 /// A node that creates a cluster or joins one.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

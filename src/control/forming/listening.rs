@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use highwater_metadata::image::Endpoint;
 use highwater_shards::ids::NodeId;
+use highwater_shards::sort;
 use highwater_shards::time::Instant;
 use litemap::LiteMap;
 
 use super::{ClusterId, show};
-use crate::sort;
 
 /// How long a seed listens before it founds a cluster: four times [`CALL_INTERVAL`](super::CALL_INTERVAL).
 #[doc(hidden)]

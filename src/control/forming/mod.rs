@@ -48,6 +48,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
+use highwater_shards::sort;
 use highwater_shards::time::Instant;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
@@ -64,8 +65,6 @@ pub use self::{
     roll_call::{Absentee, CALL_INTERVAL, RollCall, RollCallContext},
 };
 use highwater_metadata::image::Endpoint;
-
-use crate::sort;
 
 // The name that released versions have for this type.
 #[doc(hidden)]

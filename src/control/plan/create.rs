@@ -3,12 +3,12 @@
 //! This module runs on the control core and is pure.
 
 use highwater_shards::ids::TopicId;
+use highwater_shards::sort;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::RngCore;
 
 use super::*;
 use crate::limits::PARTITIONS_PER_REQUEST_MAX;
-use crate::sort;
 use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
 use highwater_metadata::command::{CreatePartitions, CreateTopic};
 use highwater_metadata::image::{NodeInfo, Topic};

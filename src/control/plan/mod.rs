@@ -20,11 +20,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
+use highwater_shards::sort;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 pub(super) use self::create::PlacementInput;
 use super::limits::{ITEMS_MAX, REQUEST_TIMEOUT, STEP_BYTES_MAX, STEP_PARTITIONS_MAX};
-use crate::sort;
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::balance::BalanceChange;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, SetTopicConfig, Stage, replica_set};

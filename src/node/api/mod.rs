@@ -85,7 +85,6 @@ pub use subscription::{KeyFilter, SharedRecord, Subscription};
 pub use topic::Topic;
 pub use transaction::Transaction;
 
-#[doc(hidden)]
 pub use record::fetched;
 
 use handle_env::{CHANGE_TIMEOUT, HandleEnv};

@@ -116,6 +116,7 @@ impl OwnedRecord {
 }
 
 /// Returns the batches and the aborted transactions of a Fetch response. Drops a truncated last batch.
+#[doc(hidden)]
 pub fn fetched(data: &PartitionData) -> ReadOut {
     let mut fetched = data.records.clone().unwrap_or_default();
     let mut batches = Vec::new();

@@ -27,6 +27,7 @@ impl fmt::Display for CoreId {
 
 /// Parses a list of cores in the kernel's format, such as `0-3,6`, and keeps its order. Empty text gives an empty
 /// list. Returns `None` if the text is malformed or lists more than 8192 cores.
+#[doc(hidden)]
 pub fn parse_cores(text: &str) -> Option<Vec<CoreId>> {
     let number = |text: &str| -> Option<u16> {
         let text = text.trim();
@@ -52,6 +53,7 @@ pub fn parse_cores(text: &str) -> Option<Vec<CoreId>> {
 
 /// Formats cores in the kernel's list format, such as `0-3,6`. If `cores` is sorted, [`parse_cores`] parses the
 /// result back into the same list.
+#[doc(hidden)]
 pub fn show_cores<'a>(cores: impl IntoIterator<Item = &'a CoreId>) -> String {
     let mut runs: Vec<(u16, u16)> = Vec::new();
     for core in cores {
@@ -69,6 +71,7 @@ pub fn show_cores<'a>(cores: impl IntoIterator<Item = &'a CoreId>) -> String {
 
 /// The host's CPU cores and CPU limits, as seen by this process.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub struct HostCpus {
     /// Cores that the kernel has online, whether or not this process may use them.
     pub online: BTreeSet<CoreId>,
@@ -95,6 +98,7 @@ impl HostCpus {
 
 /// The cores on which a node's threads run. A node has one control core and at least one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub struct CorePlan {
     /// The core to which the control thread is pinned. `None` lets the kernel place the thread.
     pub control: Option<CoreId>,
@@ -137,6 +141,7 @@ impl fmt::Display for CorePlan {
 /// A mismatch between the `cores` section and the host. Each error message suggests settings that would work.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[cfg_attr(not(internals), doc(hidden))]
 pub enum CoreError {
     /// A configured core does not exist or is offline.
     #[error("`cores.{key}` names core {core}, which does not exist: this host has cores {online}")]

@@ -22,6 +22,7 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 /// namespace see these cores as taken. The kernel closes the sockets when the process exits, so a crash leaves no
 /// claim behind.
 #[derive(Debug, Default)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub struct CoreClaims {
     held: BTreeMap<CoreId, UnixDatagram>,
 }
@@ -106,6 +107,7 @@ pub(super) fn host_name() -> Option<String> {
 }
 
 /// Returns the host's total memory in bytes, or the container's limit if that is lower.
+#[cfg_attr(not(internals), doc(hidden))]
 pub fn memory_limit() -> Option<u64> {
     let total = text("/proc/meminfo").and_then(|info| total_in(&info));
     groups("memory").iter().flat_map(|group| limits_in(group)).chain(total).min()

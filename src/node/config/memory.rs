@@ -50,6 +50,7 @@ mod parts {
 
 /// A node's memory limit, and each shard's share of it for records, requests, responses and reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub struct Memory {
     allowed: u64,
     needed: u64,

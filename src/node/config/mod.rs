@@ -58,7 +58,6 @@ pub use highwater_shards::ids::NodeId;
 use highwater_shards::log::journal::OnDamage;
 use highwater_shards::mail::Durability;
 
-#[doc(hidden)]
 pub use self::redaction::redact;
 #[doc(inline)]
 pub use crate::control::balancing::{BalanceMode, BalancerConfig};
@@ -66,49 +65,35 @@ pub use admin::AdminAccess;
 pub use broker::ClientLimits;
 pub use clients::{ClientSecurity, OAuth};
 pub use cores::CoreId;
-#[cfg_attr(not(internals), doc(hidden))]
 pub use cores::{CoreError, CorePlan, HostCpus};
-#[doc(hidden)]
 pub use cores::{parse_cores, show_cores};
-#[cfg_attr(not(internals), doc(hidden))]
 pub use forming::can_be_told;
 use forming::{Contradictions, port_conflict};
-#[cfg_attr(not(internals), doc(hidden))]
 pub use host::{CoreClaims, memory_limit};
 #[cfg(feature = "node")]
 pub(crate) use layers::check_values;
-#[doc(hidden)]
 pub use layers::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name, load_over, own_keys};
-#[cfg_attr(not(internals), doc(hidden))]
 pub use layers::{
     ENV_CONFIG, ENV_PREFIX, LoadedConfig, Setting, Sources, check, cores_settings, load, log_format,
 };
 pub use layers::{Origin, Problem, Problems};
 pub use listeners::{ClientAuth, Listener, Tls, TlsFiles};
-#[cfg_attr(not(internals), doc(hidden))]
 pub use memory::Memory;
 pub use mirror::Mirror;
 pub use peers::{Congestion, Encryption, PeerSecurity, Quic, Tcp, Transport};
 pub use remote::Remote;
-#[cfg_attr(not(internals), doc(hidden))]
 pub use render::{render_effective, render_reference};
 pub use secret::Secret;
 #[cfg(any(feature = "mirror", feature = "remote"))]
 pub(crate) use secret::read_text;
 #[cfg(feature = "node")]
-#[doc(hidden)]
 pub use secret::stray_characters;
-#[cfg_attr(not(internals), doc(hidden))]
 pub use secret::{SECRET_BYTES_MAX, SECRET_BYTES_MIN, read_password};
 pub use shape::HostPort;
-#[doc(hidden)]
 pub use shape::parse_size;
 use shape::show_size;
-#[cfg_attr(not(internals), doc(hidden))]
 pub use text::decode;
-#[doc(hidden)]
 pub use topology::Topology;
-#[cfg_attr(not(internals), doc(hidden))]
 pub use yaml::FILE_BYTES_MAX;
 
 pub use crate::control::Reservation;

@@ -9,6 +9,7 @@
 /// # Errors
 /// Fails if the bytes are not valid text. The message does not name the file, so the caller should prepend the
 /// name.
+#[cfg_attr(not(internals), doc(hidden))]
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (units, rest) = bytes.as_chunks::<2>();

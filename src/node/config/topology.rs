@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::cores::CoreId;
+use highwater_shards::sort;
 
 /// What the kernel says about a host's cores. By default all are alike.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct Topology {
     /// For each hardware thread, the first thread of its physical core.
     pub physical: BTreeMap<CoreId, CoreId>,
@@ -36,9 +38,9 @@ impl Topology {
             (!self.isolated.contains(&core), *siblings, numa(&core) != numa(&control), numa(&core), core)
         };
         let mut ranked: Vec<_> = usable.iter().filter(|core| **core != control).map(rank).collect();
-        ranked.sort_unstable();
+        sort::by(&mut ranked, Ord::cmp);
         let mut chosen: Vec<CoreId> = ranked.into_iter().take(count).map(|(.., core)| core).collect();
-        chosen.sort_by_key(|core| (numa(core), *core));
+        sort::by_key(&mut chosen, |core| (numa(core), *core));
         chosen
     }
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use highwater_shards::handoff::Handoff;
 use highwater_shards::ids::{ConnId, RegistrationEpoch, Revision, ShardId};
 use highwater_shards::mail::{FromControl, ToControl, Token};
@@ -39,7 +40,7 @@ use crate::control::membership::change::Change;
 use crate::control::{Control, Input, LocalId, Output};
 use crate::metadata::image::{DiskId, Image};
 use crate::metadata::operation::{NodeOperation, Report};
-use crate::metadata::request::{Reply, Request};
+use crate::metadata::request::{Refusal, Reply, Request};
 use crate::metadata::security::login::Verdict;
 use crate::raft;
 use crate::runtime::fronts::Fronts;
@@ -516,22 +517,30 @@ impl ControlLoop {
             NodeOperation::DescribeQuorum => {
                 let quorum = self.cluster.quorum();
                 let report = async { quorum.await.map(Report::Quorum).ok_or_else(operations::busy) };
-                self.operations.spawn_local(async { (operator, Reply::Operation(report.await)) });
+                self.report_later(operator, Box::pin(report));
             }
             NodeOperation::DescribeLogDir => {
                 let (reply, snapshot) = oneshot::channel();
                 self.ask_stats(reply);
                 let report = operations::log_dir(snapshot, self.core.data_dir.path().to_owned());
-                self.operations.spawn_local(async { (operator, Reply::Operation(report.await)) });
+                self.report_later(operator, Box::pin(report));
             }
             NodeOperation::Remove(node) => {
                 let (reply, changed) = oneshot::channel();
                 self.on_command(Command::Cluster { change: Change::Remove(node), reply })?;
                 let report = operations::removal(changed);
-                self.operations.spawn_local(async { (operator, Reply::Operation(report.await)) });
+                self.report_later(operator, Box::pin(report));
             }
         }
         Ok(())
+    }
+
+    fn report_later(
+        &mut self,
+        operator: OperationRequester,
+        report: LocalBoxFuture<'static, Result<Report, Refusal>>,
+    ) {
+        self.operations.spawn_local(async { (operator, Reply::Operation(report.await)) });
     }
 
     fn report(&mut self, operator: OperationRequester, reply: Reply) {

@@ -8,6 +8,7 @@
 use std::net::SocketAddr;
 
 use highwater_shards::reactor::boot::Listen;
+use highwater_shards::sort;
 
 use crate::config::{Config, Listener, Routing, SHARDS_MAX};
 use crate::kafka;
@@ -57,7 +58,7 @@ pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound
         BoundListener { shared, by_shard, advertised }
     };
     let mut all: Vec<BoundListener> = listeners.iter().enumerate().map(one).collect();
-    all.sort_by_key(|listener| listener.advertised.name != DEFAULT_LISTENER);
+    sort::by_key(&mut all, |listener| listener.advertised.name != DEFAULT_LISTENER);
     all
 }
 

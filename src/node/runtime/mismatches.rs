@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use highwater_shards::ids::NodeId;
+use highwater_shards::sort;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -64,7 +65,7 @@ pub(crate) fn mismatches(image: &Image) -> Vec<Mismatch> {
     let mut all = unserved(image);
     all.extend(image.disagreements().into_iter().filter_map(|found| of_setting(found, image)));
     all.extend(undeclared(image));
-    all.sort_by_key(|mismatch| mismatch.kind);
+    sort::by_key(&mut all, |mismatch| mismatch.kind);
     all
 }
 
@@ -220,7 +221,7 @@ fn values_by_node(name: &str, image: &Image) -> String {
         by_value.entry(value).or_default().push(node);
     }
     let mut groups = Vec::from_iter(by_value);
-    groups.sort_by_key(|(_, nodes)| nodes.len());
+    sort::by_key(&mut groups, |(_, nodes)| nodes.len());
     let words =
         |(value, nodes): &(&str, Vec<NodeId>)| format!("{} on {}", spelled(name, value), named(nodes));
     format!("It is {}", Vec::from_iter(groups.iter().map(words)).join(", and "))

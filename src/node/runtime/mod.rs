@@ -46,7 +46,6 @@ pub mod signals;
 pub mod swim;
 
 pub(crate) use self::cluster::NodeClient;
-#[doc(hidden)]
 pub use self::cluster::balancer::BALANCER_SCHEMA;
 pub use self::{
     certificates::CertificateStats,

@@ -35,6 +35,7 @@ use highwater_shards::log::disk::FileNo;
 use highwater_shards::log::journal::LogPosition;
 use highwater_shards::mail::{FromControl, ToControl};
 use highwater_shards::reactor::boot::{Shards, start};
+use highwater_shards::sort;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::NodeError;
@@ -181,7 +182,7 @@ fn collect(data_dir: &DataDir, shards: u16) -> Result<(Vec<LogState>, DamageByPa
         logs.extend(checkpoint.logs.into_iter().filter(|log| !log.is_departure()));
         damaged.extend(damage);
     }
-    logs.sort_unstable_by_key(|log| log.partition);
+    sort::by_key(&mut logs, |log| log.partition);
     Ok((logs, damaged))
 }
 

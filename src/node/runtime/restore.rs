@@ -28,6 +28,7 @@ use crate::metadata::security::acl::{AclFilter, Permission};
 use crate::metadata::services::Purpose;
 use crate::metadata::slots::is_internal;
 use crate::text;
+use highwater_shards::sort;
 
 const DENIAL: &str = "denying ACL";
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -114,7 +115,7 @@ fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<Re
     let present: BTreeSet<_> = now.security.acls.matching(&all).collect_tree();
     let mut acls: Vec<_> = backup.security.acls.matching(&all).filter(|acl| !present.contains(acl)).collect();
     // Denials come first, and all ACLs before users and topics, so that nobody has too many rights in between.
-    acls.sort_by_key(|acl| acl.permission != Permission::Deny);
+    sort::by_key(&mut acls, |acl| acl.permission != Permission::Deny);
     for acl in acls {
         let kind = if acl.permission == Permission::Deny { DENIAL } else { "ACL" };
         add(kind, &acl.principal, vec![Request::Security(vec![SecurityChange::CreateAcl(acl.clone())])]);

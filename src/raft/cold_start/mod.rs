@@ -26,7 +26,8 @@ use super::RaftGroup;
 use super::log::LogReader;
 use super::types::{LogId, TypeConfig, Vote, node_id, raft_id};
 use super::wire::{self, Body, MemberPosition, POSITION, PRE_VOTE, PositionRequest};
-use highwater_net::{CallError, Class, Network};
+use crate::network::AnyNetwork;
+use highwater_net::{CallError, Class};
 
 /// The candidate of a vote that only raises the term. No node has this id.
 const NOBODY: u64 = u64::MAX;
@@ -150,19 +151,19 @@ impl VoteGate {
 }
 
 /// Asks the other voters until the gate can be opened.
-pub(super) struct VoterPoller<N> {
+pub(super) struct VoterPoller {
     pub me: NodeId,
     pub gate: Rc<VoteGate>,
     pub group: RaftGroup,
     pub log: LogReader,
-    pub net: N,
+    pub net: AnyNetwork,
     /// The pause between two questions to the same member.
     pub pause: Duration,
     /// The deadline of a question. A wait that is shorter than this is not worth a warning.
     pub contact_timeout: Duration,
 }
 
-impl<N: Network> VoterPoller<N> {
+impl VoterPoller {
     /// Opens the gate if no voter has to be asked. Otherwise returns the task that will open it.
     pub async fn begin(self, wait: Option<ElectionWait>) -> Option<impl Future<Output = ()>> {
         let configs = self.group.with_raft_state(|state| {
@@ -273,7 +274,7 @@ impl<N: Network> VoterPoller<N> {
 
     async fn call<B: Body>(&self, to: NodeId, kind: u16, body: &B) -> Result<B::Answer, CallError> {
         let bytes =
-            self.net.call(to, Class::Urgent, kind, wire::encode(kind, body), self.contact_timeout).await?;
+            self.net.request(to, Class::Urgent, kind, wire::encode(kind, body), self.contact_timeout).await?;
         wire::decode_answer::<B>(kind, &bytes).map_err(|error| CallError::Refused(error.to_string()))
     }
 

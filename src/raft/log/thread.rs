@@ -104,6 +104,7 @@ pub struct LogWriter {
 
 /// Counts of the votes and entries in the writer's current batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub struct LogBatchCounts {
     /// Number of writes in the batch that store a Raft vote.
     pub votes: usize,

@@ -209,8 +209,8 @@ impl StoreMember {
         }
         founders.iter().for_each(|(node, at)| peers.set_peer(*node, at.into()));
         let (owner, mut reports) = mpsc::channel(EVENTS_MAX);
-        let raft =
-            Raft::start_for(StateOwner::Store(owner), raft, storage, peers.clone(), Rc::new(ThreadWorkers));
+        let net = Rc::new(peers.clone());
+        let raft = Raft::start_for(StateOwner::Store(owner), raft, storage, net, Rc::new(ThreadWorkers));
         let raft = raft.await.map_err(ended)?;
         if let Some(members) = found_with {
             raft.initialize(&members).await.map_err(refused)?;

@@ -9,12 +9,12 @@ use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::tiers::{Folder, Garbage, Span, TieredTopic};
 use highwater_metadata::topic_config::{REMOTE, is_tiered};
 use highwater_shards::ids::{LeaderEpoch, Map, NodeId, Offset, PartitionIndex, TopicId};
+use highwater_shards::sort;
 
 use super::{REQUESTS_MAX, Restore, TopicRestore};
 use crate::chain::{FIRST_GAP_NUMBER, chain, gap, is_gap};
 use crate::format::{ObjectLabel, TOPICS, folder_name, object_name};
 use crate::objects::{FolderInventory, inventories, is_listed};
-use crate::sort;
 use crate::spans::PartitionSpan;
 use crate::{Fault, Hole, Tier, World};
 

@@ -18,6 +18,7 @@ use x509_cert::der::Decode as _;
 use super::subject::as_in_java;
 use super::{ListenerTls, TlsSession};
 use crate::front::{ClientCertificate, VerifiedCertificate};
+use crate::sort;
 
 /// Returns the crypto provider for all TLS in a node: the `ring` crate, with the fastest ciphers first.
 pub fn provider() -> Arc<CryptoProvider> {
@@ -31,7 +32,7 @@ pub fn provider() -> Arc<CryptoProvider> {
         reason = "ring lacks post-quantum key exchange, but encrypts 50 % faster than aws-lc"
     )]
     let mut provider = ring::default_provider();
-    provider.cipher_suites.sort_by_key(|suite| !fastest.contains(suite));
+    sort::by_key(&mut provider.cipher_suites, |suite| !fastest.contains(suite));
     // P-384 is left out: it is six times slower than X25519, and rustls would otherwise prefer it.
     provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
     Arc::new(provider)

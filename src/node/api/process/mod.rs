@@ -121,9 +121,10 @@ impl World for Process {
         let failed = |why: String| Failure::new(ExitStatus::Unreachable, why);
         Box::pin(async move {
             // The handshakes are those of the commands' client, which blocks.
-            let opening = match peer {
+            let opened = match peer {
                 Peer::Address(address) => {
                     spawn_blocking(move || NodeClient::connect_one_with(&address, CONNECT_TIMEOUT, &access))
+                        .await
                 }
                 Peer::Node(node) => {
                     let route = match &commands {
@@ -132,10 +133,10 @@ impl World for Process {
                     };
                     let unknown = || KafkaRoute::Failed("it is not known, or this node has stopped".into());
                     let route = route.unwrap_or_else(unknown);
-                    spawn_blocking(move || route.into_client(node, CONNECT_TIMEOUT))
+                    spawn_blocking(move || route.into_client(node, CONNECT_TIMEOUT)).await
                 }
             };
-            let client = opening.await.map_err(|error| failed(error.to_string()))??;
+            let client = opened.map_err(|error| failed(error.to_string()))??;
             let socket = Socket::new(client).map_err(|error| failed(error.to_string()))?;
             Ok(Box::new(socket) as Box<dyn Wire>)
         })

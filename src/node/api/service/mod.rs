@@ -58,12 +58,12 @@ use highwater_shards::mail::PartitionError;
 
 pub use self::handle::{Answering, ServiceHandle};
 pub use self::receiver::PushReceiver;
+pub use ::rkyv::Archived;
 pub use highwater_services::emit::Emit;
 pub use highwater_services::keys::{Key, partition};
 pub use highwater_services::message::{Message, Reply};
 pub use highwater_services::pushes::Address;
 pub use highwater_services::service::{Lookup, LookupFn, Pushing, Service, Step};
-pub use rkyv::{self, Archived};
 
 use super::handle_env::{CHANGE_TIMEOUT, HandleEnv};
 use super::topic::Topic;
@@ -78,6 +78,12 @@ use crate::metadata::topic_config::SERVICE;
 const RETRY: Duration = Duration::from_millis(100);
 /// A failure to create the topics is logged after so many attempts, since a cluster's nodes start one by one.
 const QUIET_ATTEMPTS: u32 = 100;
+
+/// The crate rkyv. It is hidden, or its whole documentation would be copied here.
+#[doc(hidden)]
+pub mod rkyv {
+    pub use ::rkyv::*;
+}
 
 /// Says why a call has not reached its replica.
 fn error_message(error: PartitionError) -> String {

@@ -16,6 +16,7 @@ pub use render::render;
 pub use translation::{TranslatedKey, Translation};
 
 use super::layers::Problems;
+use highwater_shards::sort;
 
 /// What is known of the node besides Kafka's settings.
 #[derive(Clone, Copy, Default)]
@@ -41,7 +42,7 @@ pub fn translate(properties: Vec<Property>, hints: NodeHints<'_>) -> Result<Tran
         let why = why_ignored(&property.name);
         out.ignored.push((property, why.into()));
     }
-    out.ignored.sort_by(|(a, _), (b, _)| a.origin.cmp(&b.origin));
+    sort::by(&mut out.ignored, |(a, _), (b, _)| a.origin.cmp(&b.origin));
     Ok(out)
 }
 

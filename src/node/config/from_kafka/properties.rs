@@ -2,6 +2,7 @@
 
 use crate::config::layers::{Origin, is_kubernetes_service_var};
 use crate::config::shape::shorten;
+use highwater_shards::sort;
 
 /// The prefix of the variables of Apache's and Confluent's images.
 const PREFIX: &str = "KAFKA_";
@@ -61,7 +62,7 @@ pub fn read_variables(env: &[(String, String)]) -> Vec<Property> {
     };
     let own = env.iter().filter(|(name, value)| !is_kubernetes_service_var(name, value));
     let mut all: Vec<Property> = own.filter_map(property).collect();
-    all.sort_by_key(|property| (property.is_bitnamis(), property.name.clone()));
+    sort::by_key(&mut all, |property| (property.is_bitnamis(), property.name.clone()));
     all
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use highwater_shards::ids::NodeId;
 use highwater_shards::log::disk::FolderName;
 use highwater_shards::repair::{DamagedReplica, RepairState, RepairStats};
+use highwater_shards::sort;
 use serde::{Deserialize, Serialize};
 
 pub use super::no_report::NoReportReason;
@@ -139,7 +140,9 @@ impl DamageSurvey {
                 (finding.next, finding.waits_for) = need.clone();
             }
         }
-        findings.sort_by_key(|it| (it.next, it.topic.clone(), it.partition, !it.is_elected(), it.node));
+        sort::by_key(&mut findings, |it| {
+            (it.next, it.topic.clone(), it.partition, !it.is_elected(), it.node)
+        });
         survey.replicas = findings;
         survey
     }

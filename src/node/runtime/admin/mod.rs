@@ -1,6 +1,6 @@
 //! The admin port: metrics, health, administration over HTTP, the page, and the reports that they and the commands share.
 //!
-//! It runs on the control core. A node works without it, and only `boot` names it.
+//! It runs on the control core. A node works without it.
 
 pub mod damage;
 mod http;

@@ -33,6 +33,7 @@ use crate::runtime::{Command, ask};
 
 pub(super) const CALL_BALANCER: u16 = 0x0360;
 /// The envelope of what the admin port says of the balancer.
+#[doc(hidden)]
 pub const BALANCER_SCHEMA: Schema =
     Schema { name: "message of the balancer", kind: CALL_BALANCER, schema: 1 };
 

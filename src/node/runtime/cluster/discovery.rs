@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
+use highwater_shards::sort;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -111,7 +112,7 @@ async fn ask_all(peers: &Peers, me: &Member, seed: &Endpoint) -> Result<Vec<Iden
         Ok(Err(e)) => return Err(format!("the name cannot be resolved: {e}")),
         Err(_) => return Err("the name could not be resolved in time".into()),
     };
-    addresses.sort_unstable();
+    sort::by(&mut addresses, Ord::cmp);
     addresses.dedup();
     addresses.truncate(ADDRESSES_MAX);
     let mut questions = JoinSet::new();

@@ -10,6 +10,7 @@ use std::time::Duration;
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock;
+use highwater_shards::sort;
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::{act, endpoint};
@@ -226,7 +227,7 @@ impl MembershipDriver {
             return;
         }
         let mut others: Vec<NodeId> = status.voters.iter().copied().filter(|id| *id != status.node).collect();
-        others.sort_by_key(|id| {
+        sort::by_key(&mut others, |id| {
             let is_silent = status.silent.get(id).is_none_or(|silent| *silent > self.election_timeout);
             (is_silent, Reverse(status.progress.get(id).and_then(|progress| progress.matched)))
         });

@@ -25,6 +25,7 @@ use std::time::Duration;
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::ToDriver;
+use highwater_shards::sort;
 use highwater_shards::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
@@ -294,7 +295,7 @@ impl ClusterDriver {
     /// Starts the connections to peers. [`Self::begin`] then starts the metadata log.
     pub fn new(setup: ClusterSetup, pin: ControlAffinity) -> Result<Self, NodeError> {
         let ClusterSetup { member, incarnation, may_vote, mut seeds, shards, seed, .. } = setup;
-        seeds.sort_unstable_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
+        sort::by(&mut seeds, |a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
         let (mut handle, mut calls, mut streams, mut gossip) = (None, None, None, None);
         let (mut kafka, mut closed_ports) = (None, None);
         if let Some(setup) = setup.peers {

@@ -1,4 +1,4 @@
-//! The UDP driver for [`crate::swim`]: it runs one member's state machine with a socket, a clock and a DNS resolver.
+//! The UDP driver for `highwater::swim`: it runs one member's state machine with a socket, a clock and a DNS resolver.
 //!
 //! This driver needs a tokio `current_thread` runtime; a node uses the control core's runtime. It needs nothing else of
 //! the engine, so a program can use it on its own:

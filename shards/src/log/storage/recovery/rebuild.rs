@@ -27,6 +27,7 @@ use crate::log::storage::core::StorageCore;
 use crate::log::storage::disk_queue::StorageOp;
 use crate::log::storage::task::{SEEK_BYTES, end_mark};
 use crate::log::{FatalReason, Lsn};
+use crate::sort;
 use crate::transaction::ledger::Entry;
 
 /// A gap in a log. The records before the gap stop at offset `end`, exclusive, and the log resumes at offset `next`.
@@ -110,7 +111,7 @@ impl LogRebuild {
                 _ => None,
             })
             .collect();
-        segments.sort_unstable_by_key(|(name, _)| (name.base, u32::MAX - name.compactions()));
+        sort::by_key(&mut segments, |(name, _)| (name.base, u32::MAX - name.compactions()));
         let state = LogState::tombstone(partition, Lsn::ZERO);
         Self {
             state,

@@ -13,6 +13,7 @@ use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
 use crate::shard::replicas::{RepairRead, Replicas};
+use crate::sort;
 use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage, ReplicaLogInfo};
 
 /// How long a replica may take to answer.
@@ -59,7 +60,7 @@ impl Repairs {
             leading.log_infos(slot).map(|(of, log)| ((of.conn, of.handle), log)).collect();
         others.extend(answers.filter_map(|answer| Some((answer.id(), answer.log_info?))));
         let is_stale = |log: &ReplicaLogInfo| log.is_stale || log.log_end < partition.removal.removed;
-        others.sort_by_key(|(_, log)| (!is_stale(log), !log.has_holes, log.is_proven));
+        sort::by_key(&mut others, |(_, log)| (!is_stale(log), !log.has_holes, log.is_proven));
         let stale = others.iter().filter(|(_, log)| is_stale(log)).count();
         let sources: Vec<_> = others.into_iter().map(|(source, _)| source).chain(leader).collect();
         let is_elected = is_best || partition.is_leader();

@@ -8,6 +8,7 @@ use crate::log::Slot;
 use crate::marks::{self, RareBranch};
 use crate::repair::{DAMAGED_LISTED_MAX, DamagedReplica, RepairState, RepairStats};
 use crate::shard::replicas::Replicas;
+use crate::sort;
 
 /// The most holes of one replica that are reported.
 const HOLES_LISTED_MAX: usize = 16;
@@ -53,7 +54,7 @@ impl Repairs {
         stats.unrepairable_replicas =
             slots.iter().filter(|&&slot| replicas.is_unrepairable(slot)).count() as u64;
         stats.comparing = candidates.len() as u64;
-        slots.sort_unstable_by_key(|slot| (!replicas.is_unrepairable(*slot), !is_damaged(slot), *slot));
+        sort::by_key(&mut slots, |slot| (!replicas.is_unrepairable(*slot), !is_damaged(slot), *slot));
         stats.replicas = slots
             .into_iter()
             .take(DAMAGED_LISTED_MAX)

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use highwater_shards::ids::NodeId;
 use highwater_shards::observation::{TURN_BOUNDS, Trace};
+use highwater_shards::sort;
 use serde_json::{Value, json};
 
 use super::query::{CoreDetail, PageQuery, ReplicaFigures, StallFigures};
@@ -43,7 +44,7 @@ impl DetailScope {
                 cores.retain(|&((node, at), _)| Some((node, at / GROUP)) == group);
             }
             Self::Slowest => {
-                cores.sort_by_key(|(_, one)| {
+                sort::by_key(&mut cores, |(_, one)| {
                     Reverse(one.traces.as_ref().map(|(_, slowest)| slowest.committed_us))
                 });
                 cores.truncate(ROWS_MAX);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
+use highwater_shards::sort;
 use serde_json::{Value, json};
 
 use super::query::{GroupFigures, PageQuery};
@@ -101,7 +102,7 @@ impl GroupViewData {
         offsets.extend(group.offsets.iter().flatten().map(|(id, at)| (*id, Some(*at))));
         let mut partitions: Vec<_> =
             offsets.into_iter().map(|(id, at)| (id, at, at.and_then(|at| self.lag(id, at)))).collect();
-        partitions.sort_by_key(|(.., lag)| Reverse(*lag));
+        sort::by_key(&mut partitions, |(.., lag)| Reverse(*lag));
         let rows = partitions.iter().skip(skip).take(ROWS_MAX).map(|&(id, committed, lag)| {
             json!({
                 "topic": topic_name(&self.image, id),

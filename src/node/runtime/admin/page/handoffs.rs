@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 use highwater_shards::reactor::clock;
+use highwater_shards::sort;
 use serde_json::{Value, json};
 
 use super::query::{PageQuery, RecentHandoff, ReplicaShards, SCHEMA};
@@ -93,7 +94,7 @@ impl AdminPage {
         let (nodes, _) = self.ask_all(&image, PageQuery::Handoffs).await.decode::<Vec<RecentHandoff>>();
         let mut all: Vec<_> =
             nodes.iter().flat_map(|(node, all)| all.iter().map(move |one| (node, one))).collect();
-        all.sort_by_key(|(_, one)| one.ago_ms);
+        sort::by_key(&mut all, |(_, one)| one.ago_ms);
         let rows = all.into_iter().take(SHOWN_MAX).map(|(node, RecentHandoff { ago_ms, partition, from, to })| {
             let (topic, index) = (topic_name(&image, *partition), partition.index);
             json!({ "node": node, "topic": topic, "partition": index, "from": from, "to": to, "ago_ms": ago_ms })

@@ -9,6 +9,7 @@ use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Gate;
 use highwater_shards::repair::ShardCommand;
+use highwater_shards::sort;
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 
 use super::query::{
@@ -317,7 +318,7 @@ impl LocalQueryHandler {
         led.retain(|replica| {
             replica.state.is_leader && (partition.is_some() || replica.state.size_bytes > 0)
         });
-        led.sort_by(|a, b| b.bytes_in.total_cmp(&a.bytes_in));
+        sort::by(&mut led, |a, b| b.bytes_in.total_cmp(&a.bytes_in));
         led.truncate(EXCERPTS_MAX);
         let mut excerpts = Vec::new();
         for replica in &led {

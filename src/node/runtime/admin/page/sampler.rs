@@ -11,6 +11,7 @@ use highwater_shards::ids::{Map, PartitionId, ShardId};
 use highwater_shards::observation::{Observation, Replica, Stream};
 use highwater_shards::reactor::outside::Gate;
 use highwater_shards::repair::RepairStats;
+use highwater_shards::sort;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -132,9 +133,9 @@ impl NodeSample {
             }
         };
         let mut replicas: Vec<ReplicaFigures> = new.replicas.iter().map(with_rates).collect();
-        replicas.sort_by(|a, b| b.bytes_in.total_cmp(&a.bytes_in));
+        sort::by(&mut replicas, |a, b| b.bytes_in.total_cmp(&a.bytes_in));
         let mut traces = new.traces.clone();
-        traces.sort_by_key(|trace| trace.committed_us);
+        sort::by_key(&mut traces, |trace| trace.committed_us);
         let median = traces.get(traces.len() / 2);
         let figures = CoreFigures {
             busy: (new.busy.saturating_sub(old.busy).as_secs_f32() / seconds).min(1.0),

@@ -13,6 +13,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::log::disk::SegmentName;
+use highwater_shards::sort;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
@@ -88,7 +89,7 @@ fn list(partitions: &Path) -> io::Result<SetAsideListing> {
     for entry in entries(partitions)? {
         found.extend(entry?.file_name().to_str().and_then(partition_of));
     }
-    found.sort_unstable();
+    sort::by(&mut found, Ord::cmp);
     let mut listing = SetAsideListing::default();
     for partition in found {
         let bytes = match files(&partitions.join(folder_of(partition)), partition) {
@@ -147,7 +148,7 @@ fn files(folder: &Path, partition: PartitionId) -> io::Result<Vec<SetAsideFile>>
             _ => {}
         }
     }
-    files.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    sort::by(&mut files, |a, b| a.name.cmp(&b.name));
     Ok(files)
 }
 

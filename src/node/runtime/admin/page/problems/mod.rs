@@ -12,6 +12,7 @@ pub mod other_cluster;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use highwater_shards::ids::NodeId;
+use highwater_shards::sort;
 use serde::Serialize;
 
 use super::query::{CoreFigures, NodeFigures};
@@ -162,7 +163,7 @@ impl DiagnosisInput<'_> {
         }
         problems.extend(self.of_pause());
         problems.extend(self.of_mismatches());
-        problems.sort_by_key(|problem| problem.severity);
+        sort::by_key(&mut problems, |problem| problem.severity);
         (health, problems)
     }
 

@@ -1,7 +1,9 @@
-//! Stable sorts that share one instance of the algorithm. Each call of a slice's own `sort_by` compiles another.
+//! Stable sorts that share one instance of the algorithm, for all but the hot paths. Each call of a slice's own `sort_by`
+//! compiles another.
 
 use std::cmp::Ordering;
 
+/// Works like [`slice::sort_by`].
 pub fn by<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) {
     let mut ranks = ranks(items.len(), &|a, b| compare(&items[a], &items[b]));
     for at in 0..items.len() {
@@ -14,6 +16,7 @@ pub fn by<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) {
     }
 }
 
+/// Works like [`slice::sort_by_key`].
 pub fn by_key<T, K: Ord>(items: &mut [T], key: impl Fn(&T) -> K) {
     by(items, |a, b| key(a).cmp(&key(b)));
 }
