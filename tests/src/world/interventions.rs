@@ -26,6 +26,8 @@ pub enum Intervention {
     Knock(usize, ShardId),
     /// Has no effect once the faults are over.
     Fault(SimFault, Duration),
+    /// Cuts the way from one host to another, also after the faults.
+    Cut(usize, usize, Duration),
     /// Kills the node once all replicas are whole, and keeps it down.
     TakeDown(usize),
     /// Cuts the node's power at once, and keeps it down.
@@ -65,6 +67,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 return self.inflict_for(fault, lasts);
             }
             Intervention::Fault(..) => {}
+            Intervention::Cut(from, to, lasts) => {
+                self.after(lasts, WorldEvent::Reconnect(from, to));
+                return self.inflict_for(SimFault::Cut(from, to), lasts);
+            }
             Intervention::TakeDown(node) => self.after(Duration::ZERO, WorldEvent::TakeDown(node)),
             Intervention::PowerOff(node) => {
                 self.net.node_mut(node).is_kept_down = true;

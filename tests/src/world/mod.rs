@@ -145,6 +145,8 @@ enum WorldEvent<B: SimNodeBuilder> {
     /// The operator looks whether the absence can take its next step.
     Absence,
     Undo(SimFault),
+    /// Ends a cut, also after the faults.
+    Reconnect(usize, usize),
     Restart(usize),
     TakeDown(usize),
     Stop(usize, u32),
@@ -414,6 +416,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             WorldEvent::Provoke => return self.provoke(),
             WorldEvent::Absence => return self.step_absence(),
             WorldEvent::Undo(fault) => self.undo(fault),
+            WorldEvent::Reconnect(from, to) => {
+                self.net.reconnect(from, to);
+                self.links_speak();
+            }
             WorldEvent::Restart(node) => return self.restart(node),
             WorldEvent::Stop(node, incarnation) => {
                 if self.net.is_incarnation(node, incarnation) && self.net.runs(node, self.now) {

@@ -10,6 +10,7 @@ use highwater_queues::wire::{QueueCall, QueueRequest, TakeLimits};
 use highwater_shards::batch::BatchWriter;
 use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::mail::Op;
+use highwater_shards::repair::Handover;
 
 use super::env::{MS, TaskEnv};
 use super::queues::{GROUP, JOBS, LETTERS, change};
@@ -101,6 +102,20 @@ pub async fn depose_one(env: &TaskEnv, partition: PartitionId, leader: usize) {
         (env.net.borrow().controller(), env.config.session + MS * env.below(500) as u32);
     env.intervene(Intervention::Fault(SimFault::Cut(controller, leader), lasts));
     elect_other_than(env, partition, leader).await;
+    pass_lead(env, partition).await;
+}
+
+/// From feature level 13 on, an election waits for the leader's own request, which one that is cut off cannot send.
+pub async fn pass_lead(env: &TaskEnv, partition: PartitionId) {
+    let image = env.image();
+    let request = || {
+        let (state, to) = (image.partition(partition)?, image.succession(partition)?.to?);
+        let epochs = (state.leader_epoch, state.partition_epoch);
+        Some(Handover::new(partition, epochs, (to, image.nodes.get(&to)?.epoch)))
+    };
+    if let Some(request) = request() {
+        env.commit(vec![Command::PassLead(vec![request])]).await;
+    }
 }
 
 /// Replaces the disk of the node that may lose it, or else removes a node and lets it join again as a new one.

@@ -23,7 +23,7 @@ use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
 
 use super::env::{MS, TaskEnv};
-use super::operator::{depose_one, elect_other_than};
+use super::operator::{depose_one, elect_other_than, pass_lead};
 use super::topics::{TopicWriter, delete_before};
 use crate::checkers::batches::{number, offsets, records, split};
 use crate::checkers::queues::{LedgerClaim, NAME, ObservedDelivery, ProducedJob, QueueChecker};
@@ -47,6 +47,8 @@ pub const DAY_MS: i64 = 86_400_000;
 const OVERDUE_TAKES_MAX: usize = 40;
 /// A node's lease must outlast two changes of a ledger's writer.
 const OUTRUN_LEASE_MIN: Duration = Duration::from_secs(1);
+/// How long a successor works before the deposed leader is asked again: within that one's lease of the ledger, and past it.
+const OUTRUN_LEADS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(150)];
 
 pub struct QueueLoad {
     env: Rc<TaskEnv>,
@@ -208,6 +210,7 @@ impl QueueLoad {
         let env = &self.env;
         let work = async {
             join(join_all((0..2).map(|_| self.produce())), self.straddle()).await;
+            self.outrun_quietly().await;
             for partition in env.partitions(JOBS) {
                 env.eventually(async || self.audit(partition).await).await;
             }
@@ -411,7 +414,8 @@ impl QueueLoad {
             };
             self.is_paused.set(true);
             if env.config.session >= OUTRUN_LEASE_MIN && env.chance(700) {
-                env.within(2 * env.config.session, self.outrun(&mut writer, partition, ledger)).await;
+                let lead = env.pick(&OUTRUN_LEADS);
+                env.within(2 * env.config.session, self.outrun(&mut writer, partition, lead)).await;
                 self.is_paused.set(false);
                 continue;
             }
@@ -426,16 +430,34 @@ impl QueueLoad {
         }
     }
 
+    /// Other faults spoil most attempts, so two more follow when those are over. The handles' drills need a quiet cluster.
+    async fn outrun_quietly(self: &Rc<Self>) {
+        let (env, mut writer) = (&self.env, TopicWriter::new(&self.env));
+        let (apps, session) = (env.config.apps, env.config.session);
+        if !apps.deposals || apps.handles || apps.minority_down || session < OUTRUN_LEASE_MIN {
+            return;
+        }
+        for lead in OUTRUN_LEADS {
+            let partition = env.pick(&env.partitions(JOBS));
+            env.eventually(async || self.audit(partition).await).await;
+            self.is_paused.set(true);
+            env.sleep(session).await;
+            env.within(2 * session, self.outrun(&mut writer, partition, lead)).await;
+            self.is_paused.set(false);
+        }
+    }
+
     /// Lets a successor finish jobs that the deposed leader has in stock, has handed out, or lacks. That one is then asked
     /// for jobs, writes a stale entry, and takes the ledger back.
     async fn outrun(
         self: &Rc<Self>,
         writer: &mut TopicWriter,
         partition: PartitionId,
-        ledger: PartitionId,
+        lead: Duration,
     ) -> Option<()> {
         let env = &self.env;
         let (controller, image) = (env.net.borrow().controller(), env.image());
+        let ledger = image.ledger_of(partition.topic)?.partition_id(partition.index);
         let replicas = image.partition(partition)?.replicas.iter().copied().map(crate::net::index_of);
         let [old, new, ..] = Vec::from_iter(replicas.filter(|node| *node != controller))[..] else {
             return None;
@@ -468,11 +490,12 @@ impl QueueLoad {
         let take = |records| QueueRequest::Take(TakeLimits { records, bytes: 1 << 20, has_company: false });
         let QueueReply::Taken { acquired: held, .. } = self.call(at_old, take(1)).await else { return None };
         write(at_old).await;
-        env.intervene(Intervention::Fault(SimFault::Cut(controller, old), env.config.session));
+        env.intervene(Intervention::Cut(controller, old, env.config.session));
         env.commit(elect(partition, new)?).await;
+        pass_lead(env, partition).await;
         env.rest(50..100).await;
         join(self.produce_batch(writer, partition), write(at_new)).await;
-        env.within(MS * env.pick(&[20_u32, 150]), self.accept_all(at_new)).await;
+        env.within(lead, self.accept_all(at_new)).await;
         let mut releases = Vec::new();
         for (offset, _) in each(&held) {
             self.checker(partition).on_verdict(at_old.worker, offset, AcknowledgeType::Release);
