@@ -25,18 +25,23 @@ use highwater_metadata::envelope::{self, EnvelopeError, Schema};
 #[cfg_attr(not(internals), doc(hidden))]
 pub const APPEND: u16 = 0x0101;
 /// Call kind of a candidate's vote request.
+#[cfg_attr(not(internals), doc(hidden))]
 pub const VOTE: u16 = 0x0102;
 /// Call kind of a pre-vote request, which a node sends before it increases its term.
+#[cfg_attr(not(internals), doc(hidden))]
 pub const PRE_VOTE: u16 = 0x0103;
 /// The RPC type code for sending a snapshot [`Chunk`] from the leader to a member.
+#[cfg_attr(not(internals), doc(hidden))]
 pub const SNAPSHOT_CHUNK: u16 = 0x0104;
 /// Call kind of a leadership transfer to another voter.
+#[cfg_attr(not(internals), doc(hidden))]
 pub const TRANSFER_LEADER: u16 = 0x0105;
 /// RPC type of the leader's notice "your data directory is an older copy: it lacks entries that you acknowledged".
 pub const OLDER_COPY: u16 = 0x0106;
 /// Call kind of the question for a [`MemberPosition`], which a member asks when it has started.
 pub(super) const POSITION: u16 = 0x0107;
 /// Call kind of a proposal forwarded to the leader.
+#[cfg_attr(not(internals), doc(hidden))]
 pub const PROPOSE: u16 = 0x0301;
 
 /// This bit marks an answer: the kind of an answer is the kind of its call, with this bit set.

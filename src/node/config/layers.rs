@@ -31,8 +31,10 @@ pub const ENV_RUST_LOG: &str = "RUST_LOG";
 pub const CONTEXT_KEYS: [&str; 9] =
     ["bootstrap", "admin", "tls", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "mechanism"];
 /// Name of the environment variable that selects the CLI's context file.
+#[doc(hidden)]
 pub const ENV_CONTEXT: &str = "HIGHWATER_CONTEXT";
 /// Name of the environment variable that holds the CLI's login password.
+#[doc(hidden)]
 pub const ENV_PASSWORD: &str = "HIGHWATER_PASSWORD";
 pub const PROBLEMS_MAX: usize = 50;
 
