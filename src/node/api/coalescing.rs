@@ -1,7 +1,8 @@
 //! Lets the calls or records of a caller that refills its window travel in one group.
 //!
 //! An answer wakes the caller, which then makes many calls in a row. If the first left at once, the others would need a
-//! second commit. So for a moment after such an answer, a group that is not full leaves only when somebody waits for it.
+//! second commit. So for a moment after such an answer, a group that is not full leaves only when somebody waits for it,
+//! or for a producer's batch in flight.
 //! A caller with one call in flight is never held, and neither is one that waits for no answers.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
