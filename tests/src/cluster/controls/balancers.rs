@@ -79,7 +79,9 @@ impl ControlPlanes {
                 continue;
             };
             let (clock, image) = (cx.net.clock(node, cx.now), control.image());
-            if balancer.poll_survey(clock, image) {
+            // A partition that is new to the balancer has an average that rises for long, which is no steady load.
+            let awaits_topic = self.apps.is_none() && self.plot.is_none() && image.topics().next().is_none();
+            if !awaits_topic && balancer.poll_survey(clock, image) {
                 balancer.handle_reports(clock, image, &reports(self.oracle.newest(), run, cx));
             }
             let changes = balancer.poll_changes(clock, image);
