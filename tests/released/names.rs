@@ -34,3 +34,8 @@ mod release_dd2c0d76 {
     use super::any;
     include!("dd2c0d76/names.rs");
 }
+
+mod release_8d684e0f {
+    use super::any;
+    include!("8d684e0f/names.rs");
+}
