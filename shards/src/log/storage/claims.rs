@@ -296,11 +296,12 @@ impl ReadOnlyReplay {
         bytes_max: u64,
     ) -> Option<(PartitionId, Lsn, JournalEvent)> {
         loop {
-            match self.journal.poll_event() {
+            let event = self.journal.poll_event();
+            match event {
                 Some(
-                    entry @ (JournalEvent::Replayed { partition, lsn, .. }
-                    | JournalEvent::ReplayedNote { partition, lsn, .. }),
-                ) => return Some((partition, lsn, entry)),
+                    JournalEvent::Replayed { partition, lsn, .. }
+                    | JournalEvent::ReplayedNote { partition, lsn, .. },
+                ) => return event.map(|entry| (partition, lsn, entry)),
                 Some(JournalEvent::CheckpointOutdated) => {
                     self.journal = Journal::new(self.config, JournalStart::Begin)
                 }
