@@ -89,7 +89,7 @@ fn parse() -> Result<FuzzArgs, String> {
 }
 
 fn corpus_folder(target: &dyn FuzzTarget) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target.name())
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name())
 }
 
 /// Reads the corpus files of a target. Returns their names and contents.
@@ -152,7 +152,7 @@ thread_local! {
 }
 
 fn again(name: &str, seed: u64) -> String {
-    format!("cargo run --release --bin highwater-fuzz -- --target {name} --seed {seed}")
+    format!("cargo run --release -p highwater-fuzz -- --target {name} --seed {seed}")
 }
 
 /// Number of runs that were started. When it stops growing, [`watch`] knows that a run hangs.

@@ -112,8 +112,8 @@ run_client() {
       fi
       ;;
     rskafka)
-      if (cd "$repository" && HIGHWATER_BOOTSTRAP=$bootstrap timeout --kill-after=10 1200 \
-        cargo test --quiet --locked --features glommio,rskafka --test rskafka >&2); then
+      if (cd "$repository" && timeout --kill-after=10 1200 \
+        cargo run --quiet --locked -p highwater-rskafka -- "$bootstrap" >&2); then
         echo "ok      rskafka: every codec, headers, tombstones, 1 MiB, offsets, topics" > "$results/$name"
       else
         why="see above"
