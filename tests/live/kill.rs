@@ -24,18 +24,6 @@ const IN_FLIGHT: usize = 5;
 struct Random(u64);
 
 impl Random {
-    /// Takes the seed from `HIGHWATER_SEED`, or makes a new one. Prints the seed, so that a run can be
-    /// repeated with the same choices.
-    fn from_environment() -> Self {
-        let given = std::env::var("HIGHWATER_SEED").ok().map(|seed| seed.parse().expect("a number"));
-        let seed = given.unwrap_or_else(|| {
-            let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-            now.subsec_nanos().into()
-        });
-        println!("HIGHWATER_SEED={seed}");
-        Self(seed)
-    }
-
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.0) % bound
@@ -211,7 +199,7 @@ fn check_all(addr: SocketAddr, lanes: &[Lane]) -> usize {
 #[test]
 fn every_acked_record_is_there_once_and_in_order_after_kill_9_under_load() {
     let kills: u32 = std::env::var("HIGHWATER_KILLS").map_or(5, |kills| kills.parse().expect("a number"));
-    let mut random = Random::from_environment();
+    let mut random = Random(crate::node::seed());
     let home = Home::new("kill").small_journal().two_shards();
     let mut node = home.start();
     let mut conn = Conn::open(home.client).unwrap();

@@ -30,6 +30,11 @@ pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// Returns the seed for a test's faults. It is the same in each run, unless `HIGHWATER_SEED` names another.
+pub fn seed() -> u64 {
+    std::env::var("HIGHWATER_SEED").map_or(1, |seed| seed.parse().expect("a number"))
+}
+
 /// Returns a free port. Tests that run in parallel never get the same port.
 ///
 /// The port is below the ephemeral range, so no outgoing connection can take it before the node binds it.

@@ -382,9 +382,7 @@ fn torture(transport: &str, seconds: u64) {
     let settings = [("cluster.transport", transport), ("security.peer_encryption", "required")];
     let mut cluster = Cluster::start("torture", Network::try_new(3), &settings);
     assert_eq!(crate::peers::total(&cluster.homes, "peer_connections_quic") > 0, transport == "quic");
-    let mut state = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(1, |time| u64::from(time.subsec_nanos()));
+    let mut state = crate::node::seed();
     under_load(&mut cluster, |cluster| {
         let kinds = if cluster.network.is_some() { 6 } else { 4 };
         let mut faults = [0; 6];

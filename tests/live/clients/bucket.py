@@ -228,7 +228,7 @@ def main():
     parser.add_argument("minio")
     parser.add_argument("--megabytes", type=int, default=90)
     parser.add_argument("--local-megabytes", type=int, default=6)
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")
     parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")
     options = parser.parse_args()

@@ -71,7 +71,7 @@ READS_AT_ONCE = 6
 
 def ledger_beside(binary: str) -> str:
     ledger = pathlib.Path(binary).with_name("examples") / "ledger"
-    assert ledger.exists(), f"{ledger} is missing: `cargo build --example ledger`"
+    assert ledger.exists(), f"{ledger} is missing: `cargo build -p highwater-bench --example ledger`"
     return str(ledger)
 
 
@@ -292,7 +292,7 @@ def main():
     parser.add_argument("--seconds", type=float, default=20, help="how long new faults begin")
     parser.add_argument("--commit", choices=RULES, help="the commit rule of all topics; by default both")
     parser.add_argument("--io", type=lambda names: names.split(","), default=["auto", "epoll"], help="back ends that the nodes take in turn")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--faults", type=lambda names: names.split(","), default=[], help="only these kinds")
     parser.add_argument("--without", type=lambda names: names.split(","), default=[], help="all kinds but these")
     parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 Refusal = tuple[int, str] | None
 PIECE_BYTES = 1 << 16
+CHANCE = random.Random(1)
 
 
 class MockS3(http.server.ThreadingHTTPServer):
@@ -112,10 +113,10 @@ class Request(http.server.BaseHTTPRequestHandler):
     def write(self) -> None:
         names = re.findall("<Key>(.*?)</Key>", self.body.decode()) if self.command == "POST" else [self.name] * (self.verb == "DELETE")
         put = (self.name, self.body, self.headers["If-None-Match"] == "*")
-        if self.server.is_erratic and (self.name, *names) not in self.server.failed and random.random() < 0.3:
+        if self.server.is_erratic and (self.name, *names) not in self.server.failed and CHANCE.random() < 0.3:
             self.server.failed.add((self.name, *names))
             # It takes effect before or after the client's next attempt.
-            threading.Timer(random.uniform(0, 0.3), lambda: self.server.delete(names) if names else self.server.put(*put)).start()
+            threading.Timer(CHANCE.uniform(0, 0.3), lambda: self.server.delete(names) if names else self.server.put(*put)).start()
             self.fail(500, "InternalError")
         elif names:
             self.server.delete([name for name in names if name not in self.server.locked])

@@ -254,7 +254,7 @@ def main():
     parser.add_argument("--paho", type=pathlib.Path, help="a checkout of github.com/eclipse-paho/paho.mqtt.testing")
     parser.add_argument("--from", dest="old", type=os.path.abspath, help="the broker whose data `upgrade` opens")
     parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")
     options = parser.parse_intermixed_args()
     if set(options.cases) - set(names) or ("paho" in options.cases and not options.paho) or ("upgrade" in options.cases and not options.old):

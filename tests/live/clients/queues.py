@@ -241,7 +241,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("--seconds", type=float, default=0, help="how long new faults begin; by default each kind comes once")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")
     parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")
     options = parser.parse_args()

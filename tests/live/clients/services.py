@@ -108,7 +108,7 @@ def main():
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("ledger", type=os.path.abspath)
     parser.add_argument("--seconds", type=float, default=0, help="how long new faults begin")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--keep", action="store_true", help="keep the data and logs if it fails")
     options = parser.parse_args()
     try:

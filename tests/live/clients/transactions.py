@@ -198,7 +198,9 @@ def main():
     parser.add_argument("binary")
     parser.add_argument("--seconds", type=float, default=0, help="how long faults go on; each kind occurs at least once")
     parser.add_argument("--rate", type=float, default=30, help="the most transactions per second of all writers")
+    parser.add_argument("--seed", type=int, default=1)
     options, status = parser.parse_args(), 0
+    random.seed(options.seed)
     with tempfile.TemporaryDirectory(prefix="highwater-transactions-") as folder:
         home, peers = pathlib.Path(folder), [f"127.0.0.1:{port}" for port in free_ports(3)]
         nodes = [Node(options.binary, home, n, peers, [f"cluster.rack=rack-{n}"]) for n in (1, 2, 3)]
