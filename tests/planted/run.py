@@ -1,0 +1,240 @@
+#!/usr/bin/env python3
+"""Checks that the simulator finds each planted bug.
+
+Each patch plants one bug behind the switch `planted!("NAME")`, which switch.rs defines. This script applies the patches to a
+copy of the last commit and builds the simulator once. It then runs each bug alone, with its name in the variable PLANTED.
+
+seeds.txt keeps the seed that finds each bug. That seed must fail with the bug, and pass without it. Seeds drift when the code
+changes, so a stale one starts a search from seed 0, and only a search that finds nothing fails. --renew keeps the new seeds.
+
+The first line of a patch begins with what is expected of the bug, in one or more of these sentences:
+
+  world: WORLD.              the world finds it. A patch without any such sentence is for the log.
+  world with PATCH: WORLD.   the world finds it when the bug of the other patch is on too
+  survived: WORLD.           the world finds nothing, because another safeguard holds
+
+The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them, and the
+name of a test stands for the seed. Each patch must apply alone, and also after the patches that precede it in the alphabet.
+"""
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+from typing import NamedTuple
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
+SEEDS = HERE / "seeds.txt"
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
+PATCHES = {patch.stem: patch for patch in sorted(HERE.glob("*.patch"))}
+RULES = "rules"
+# The simulator's arguments for each world, and the number of seeds after which a search gives up.
+WORLDS = {
+    "log": ("--node log", 1000),
+    "raft": ("--node raft", 1000),
+    "control": ("--node control", 2000),
+    "cluster": ("--scenario plain", 2000),
+    "aimed": ("--scenario aimed", 1000),
+    "survivors": ("--scenario aimed --allow-loss", 1000),
+    "balancing": ("--scenario balancing", 200),
+    **{name: (f"--scenario {name}", 2000) for name in ("groups", "damage", "quorum", "users")},
+    **{name: (f"--scenario {name}", 500) for name in ("transactions", "forgetting", "handles", "mirror")},
+    **{name: (f"--scenario mixed --with {name}", 2000) for name in ("services", "queues", "bucket")},
+}
+
+
+class Case(NamedTuple):
+    # Names of patches, separated by commas.
+    bugs: str
+    world: str
+
+
+class Failure(NamedTuple):
+    seed: str
+    why: str
+
+
+def cases(verdict):
+    for name, patch in PATCHES.items():
+        stated = re.findall(r"(?:^|(?<=\. ))(world|survived)(?: with (\w+))?: ([a-z]+)\.", patch.read_text().partition("\n")[0])
+        for said, other, world in stated or [("world", "", "log")]:
+            if world != RULES and world not in WORLDS:
+                sys.exit(f"{patch.name} names the world {world}; there are: {', '.join([RULES, *WORLDS])}")
+            if said == verdict:
+                yield Case(f"{name},{other}" if other else name, world)
+
+
+def git(*words, index=None, folder=ROOT):
+    variables = os.environ | ({"GIT_INDEX_FILE": str(index)} if index else {})
+    return subprocess.run(["git", "-C", folder, *words], env=variables, check=False).returncode == 0
+
+
+def patched_index(folder):
+    """Returns an index of git that holds the last commit with all patches."""
+    alone, together = folder / "alone", folder / "together"
+    assert git("read-tree", "HEAD", index=alone) and git("read-tree", "HEAD", index=together)
+    # `git apply` passes over the sentences that each patch begins with.
+    apply = "apply", "--cached", "-C1", "--recount", "--quiet"
+    stale = [
+        name
+        for name, patch in PATCHES.items()
+        if not (git(*apply, "--check", patch, index=alone) and git(*apply, patch, index=together))
+    ]
+    if stale:
+        sys.exit(f"FAILED  these patches do not apply to the last commit: {', '.join(stale)}")
+    return together
+
+
+def lay_source(index, fresh, source):
+    """Writes only the files that differ, so that cargo rebuilds only what has changed since the last run."""
+    assert git("checkout-index", "--all", f"--prefix={fresh}/", index=index)
+    with (fresh / "shards/src/lib.rs").open("a") as library:
+        library.write((HERE / "switch.rs").read_text())
+    for file in source.rglob("*"):
+        if file.is_file() and not (fresh / file.relative_to(source)).exists():
+            file.unlink()
+    for file in fresh.rglob("*"):
+        copy = source / file.relative_to(fresh)
+        if file.is_file() and not (copy.exists() and copy.read_bytes() == file.read_bytes()):
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, copy)
+
+
+class Build:
+    """The programs with all bugs planted."""
+
+    def __init__(self, worlds, profile):
+        built = TARGET / "planted"
+        self.source = built / "source"
+        with tempfile.TemporaryDirectory() as work:
+            lay_source(patched_index(Path(work)), Path(work) / "source", self.source)
+        if profile == "dev" and not (built / "debug").exists() and (TARGET / "debug/deps").exists():
+            # The libraries are those of `cargo test`, and so are their features while a test is among the targets.
+            shutil.copytree(TARGET / "debug", built / "debug", ignore=lambda _, names: [name for name in names if is_ours(name)])
+        self.variables = os.environ | {"CARGO_TARGET_DIR": str(built), "PLANTED": ""}
+        if worlds - {RULES}:
+            self.cargo("build", "--profile", profile, "--bin=highwater-sim", *["--test=scenarios"] * (profile == "dev"))
+            self.simulator = built / ("debug" if profile == "dev" else profile) / "highwater-sim"
+        if RULES in worlds:
+            messages = self.cargo("test", "--no-run", "--package=highwater-shards", "--lib")
+            self.rules = re.findall(r'"executable":"([^"]+)"', messages)[-1]
+
+    def cargo(self, *words):
+        command = ["cargo", *words, "--locked", "--message-format=json-render-diagnostics"]
+        done = subprocess.run(command, cwd=self.source, env=self.variables, stdout=subprocess.PIPE, text=True, check=False)
+        if done.returncode:
+            sys.exit("FAILED  the source does not build with the planted bugs: the compiler's errors show where")
+        return done.stdout
+
+    def run(self, case, seed=None):
+        """Runs one seed, or searches all. Returns the first failure, if there is one."""
+        if case.world == RULES:
+            command = [self.rules, *(["--exact", seed] if seed else ["shard::tests::"])]
+            named = r"(?m)^test (\S+) \.\.\. FAILED"
+        else:
+            words, count = WORLDS[case.world]
+            command = [self.simulator, *words.split(), "--jobs", "1", *(["--seed", seed] if seed else ["--count", str(count)])]
+            named = r"run it again: .* --seed (\d+)"
+        variables = self.variables | {"PLANTED": case.bugs}
+        done = subprocess.run(command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+        if done.returncode == 0:
+            return None
+        found = re.search(named, done.stdout)
+        if not found:
+            raise ChildProcessError(f"the program ended with status {done.returncode}: {done.stdout[-300:]}")
+        why = re.search(r"(?m)^FAILED seed \d+: (.*)|(panicked at .*)", done.stdout)
+        return Failure(found[1], (why[1] or why[2])[:140] if why else "")
+
+
+def is_ours(name):
+    return "highwater" in name or name in ("examples", "incremental", "released") or name.startswith("live-")
+
+
+def find(build, case, kept):
+    """Returns the seed that finds the bug, or None, and a line that says so."""
+    began = time.monotonic()
+    failure = (kept and build.run(case, kept)) or build.run(case)
+    if not failure:
+        return None, f"FAILED  {case.bugs}: the world {case.world} does not find it"
+    if anyway := build.run(case._replace(bugs=""), failure.seed):
+        return None, f"FAILED  {case.bugs}: seed {anyway.seed} of {case.world} fails without it too: {anyway.why}"
+    verdict = "found" if failure.seed == kept else "renewed"
+    return failure.seed, f"{verdict:8}{case.bugs} by {case.world} {failure.seed} in {time.monotonic() - began:.0f} s: {failure.why}"
+
+
+def survive(build, case, _):
+    if failure := build.run(case):
+        return None, f"FAILED  {case.bugs} is not survived in seed {failure.seed} of {case.world}: {failure.why}"
+    return "all", f"held    {case.bugs} in the world {case.world}"
+
+
+def read_seeds():
+    return {Case(bugs, world): seed for bugs, world, seed in map(str.split, SEEDS.read_text().splitlines())}
+
+
+def keep(case, seed):
+    seeds, known = read_seeds() | {case: seed}, set(cases("world"))
+    SEEDS.write_text("".join(f"{each.bugs} {each.world} {seeds[each]}\n" for each in sorted(known & set(seeds))))
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="a world, or a patch without .patch (default: all)")
+    parser.add_argument("--apply", action="store_true", help="only check that all patches apply, and that each has a seed")
+    parser.add_argument("--renew", action="store_true", help="write the seeds that were found into seeds.txt")
+    parser.add_argument("--survived", action="store_true", help="check the bugs that must be survived instead, on all seeds")
+    parser.add_argument("--profile", choices=("dev", "release"), default="dev", help="`release` builds longer and searches faster")
+    parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="bugs at a time (default: all cores)")
+    options = parser.parse_args()
+    if unknown := set(options.names) - {RULES, *WORLDS, *PATCHES}:
+        parser.error(f"no world or patch is called {', '.join(sorted(unknown))}")
+    if options.renew and options.survived:
+        parser.error("a bug that is survived has no seed to renew")
+    return options
+
+
+def main():
+    options, kept = parse_options(), read_seeds()
+    if options.apply:
+        with tempfile.TemporaryDirectory() as work:
+            patched_index(Path(work))
+        if seedless := [case.bugs for case in cases("world") if case not in kept]:
+            sys.exit(f"FAILED  no seed is kept for {', '.join(seedless)}: run tests/planted/run.py --renew")
+        return
+    verdict, check = ("survived", survive) if options.survived else ("world", find)
+    chosen = [case for case in cases(verdict) if not options.names or {case.world, case.bugs.split(",")[0]} & set(options.names)]
+    if not chosen:
+        sys.exit("FAILED  no such bug is planted")
+    build = Build({case.world for case in chosen}, options.profile)
+
+    def attempt(case):
+        try:
+            return case, *check(build, case, kept.get(case))
+        except ChildProcessError as why:
+            return case, None, f"FAILED  {case.bugs}: {why}"
+
+    failed = stale = 0
+    with ThreadPoolExecutor(options.jobs) as pool:
+        for done in as_completed([pool.submit(attempt, case) for case in chosen]):
+            case, seed, line = done.result()
+            print(line, flush=True)
+            failed += seed is None
+            if seed and options.renew:
+                keep(case, seed)
+            elif seed and not options.survived:
+                stale += seed != kept.get(case)
+    if stale:
+        print(f"{stale} seeds are stale, and searching costs time: keep the new ones with `.ci/run renew`")
+    print(f"{len(chosen) - failed} passed, {failed} failed")
+    sys.exit(1 if failed else 0)
+
+
+if __name__ == "__main__":
+    main()
