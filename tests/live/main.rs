@@ -3,6 +3,8 @@
 //! The tests check only what users and operators of a node can see. They poll for conditions, so the machine's speed
 //! does not matter. The only deadline, [`node::PATIENCE`], ends a test that hangs.
 //!
+//! `cargo test` runs those of the modules that `gate.rs` names, and `cargo test --test live` runs all.
+//!
 //! Tests with unmodified clients in other languages are in `clients/`, run by `clients/run.sh`.
 
 #![expect(

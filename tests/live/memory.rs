@@ -91,7 +91,8 @@ impl Capped {
 
 fn assert_within(node: &mut Node, limit: u64) {
     assert!(node.is_running(), "{}", node.log_text());
-    let peak = node.memory_peak();
+    // The kernel gives the program's own pages back when memory is short, and charges them to whoever read them first.
+    let peak = node.memory_peak() - node.memory_of_files();
     println!("{} MiB at most, of {}", peak >> 20, limit >> 20);
     assert!(peak <= limit, "{peak} bytes in memory");
 }

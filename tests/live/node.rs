@@ -305,6 +305,11 @@ impl Node {
         self.status_bytes("VmHWM:")
     }
 
+    /// Returns the part of the resident memory that is the program's file in the page cache, in bytes.
+    pub fn memory_of_files(&self) -> u64 {
+        self.status_bytes("RssFile:")
+    }
+
     fn status_bytes(&self, name: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a live process has it");
@@ -345,6 +350,17 @@ pub fn http_get(addr: SocketAddr, path: &str) -> std::io::Result<(u16, String)> 
     let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
     let status = status.ok_or_else(|| std::io::Error::other(format!("not an HTTP answer: {answer:?}")))?;
     Ok((status, answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).unwrap_or_default()))
+}
+
+/// Adds up the samples that begin with `name`.
+pub fn sum(metrics: &str, name: &str) -> u64 {
+    let samples = metrics.lines().filter_map(|line| line.strip_prefix("highwater_")?.strip_prefix(name));
+    samples.map(|rest| rest.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
+}
+
+/// Adds up a metric over several nodes.
+pub fn total(homes: &[Home], name: &str) -> u64 {
+    homes.iter().map(|home| sum(&http_get(home.admin, "/metrics").unwrap().1, name)).sum()
 }
 
 /// Raises this process's limit on open files to the maximum that the system allows. Nodes that are

@@ -11,7 +11,7 @@ use highwater::{Engine, GroupEvent, Record, Start, Topic};
 
 use crate::capture::Capture;
 use crate::network::Network;
-use crate::node::{Home, PATIENCE, http_get, wait_for};
+use crate::node::{Home, PATIENCE, sum, total, wait_for};
 use crate::replication::{Cluster, LANES, TOPIC, under_load, wait_in_sync};
 
 const SECRET: &str = "a secret of the live tests";
@@ -28,17 +28,6 @@ const PRIVATE: [&str; 5] = [
 const UNENCRYPTED: [&str; 3] =
     ["peer_connections_unencrypted", "peer_streams_unencrypted_total", "gossip_unencrypted_datagrams_total"];
 const CLUSTER_PORT: u16 = 9093;
-
-/// Adds up the samples that begin with `name`.
-fn sum(metrics: &str, name: &str) -> u64 {
-    let samples = metrics.lines().filter_map(|line| line.strip_prefix("highwater_")?.strip_prefix(name));
-    samples.map(|rest| rest.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
-}
-
-/// Adds up a metric over several nodes.
-pub fn total(homes: &[Home], name: &str) -> u64 {
-    homes.iter().map(|home| sum(&http_get(home.admin, "/metrics").unwrap().1, name)).sum()
-}
 
 /// Starts three embedded nodes in this process. Tests use the nodes' API to generate Kafka traffic between the nodes.
 fn start(network: &Network, home: &Home, setting: &str) -> [Engine; 3] {

@@ -381,7 +381,7 @@ fn nothing_is_lost_under_the_same_faults_with_calls_over_quic() {
 fn torture(transport: &str, seconds: u64) {
     let settings = [("cluster.transport", transport), ("security.peer_encryption", "required")];
     let mut cluster = Cluster::start("torture", Network::try_new(3), &settings);
-    assert_eq!(crate::peers::total(&cluster.homes, "peer_connections_quic") > 0, transport == "quic");
+    assert_eq!(crate::node::total(&cluster.homes, "peer_connections_quic") > 0, transport == "quic");
     let mut state = crate::node::seed();
     under_load(&mut cluster, |cluster| {
         let kinds = if cluster.network.is_some() { 6 } else { 4 };
