@@ -88,7 +88,7 @@ class UnderPodman(unittest.TestCase):
             self.start(name, "--network=cluster", "--hostname", name, *variables)
 
         def partition(container):
-            return json.loads(highwater(container, "topic", "describe", "t", "--json", *PATIENT))["partitions"][0]
+            return json.loads(highwater(container, "topic", "describe", "t", "--json", *PATIENT))[0]["partitions"][0]
 
         wait_for("three brokers", lambda: succeeds("one", "topic", "create", "t", "--partitions", "1", "--replication-factor", "3"))
         highwater("two", "topic", "produce", "t", *PATIENT, input=RECORDS)

@@ -86,6 +86,8 @@ class Release:
         for item in crate.look_up(crate.index[id]["inner"]["module"]["items"]):
             use = item["inner"].get("use")
             key = self.resolve(crate, (use or item)["id"])
+            if use and use["is_glob"] and not key:
+                continue  # A library's items are the library's promise.
             if use and use["is_glob"]:
                 yield from ((name, each, is_promised and self.promises(item)) for name, each, is_promised in self.members(*key))
             elif use:
