@@ -1,58 +1,61 @@
-//! Shows that every checker can fail, by injecting bugs that specific checkers must find. The bugs are either built
-//! into a toy shard, or corrupt a real shard's inputs and outputs.
+//! Shows that every checker of what clients hear can fail, by corrupting a real shard's inputs and outputs.
 
 use highwater_sim::node::ShardBuilder;
 use highwater_sim::run::RunParams;
 use highwater_sim::saboteur::{SaboteurBuilder, ShardSabotage};
-use highwater_sim::toy::{Bug, ToyBuilder};
-use highwater_sim::world::SimNodeBuilder;
 
 /// Number of seeds within which each bug must be found.
 const SEEDS: u64 = 300;
 
-/// Returns whether one of the `expected` checkers finds the bug. Findings of other checkers do not count.
-fn is_caught<B: SimNodeBuilder>(expected: &[&str], builder: impl Fn() -> B) -> bool {
-    (0..SEEDS).any(|seed| {
-        let outcome = RunParams::of_seed(seed).run_with(builder(), false);
+/// Asserts that one of the `expected` checkers finds the bug. Findings of other checkers do not count.
+fn check_caught(sabotage: ShardSabotage, expected: &[&str], job: impl Fn(u64) -> RunParams) {
+    let is_caught = (0..SEEDS).any(|seed| {
+        let outcome = job(seed).run_with(SaboteurBuilder { inner: ShardBuilder, sabotage }, false);
         outcome.violation.is_some_and(|v| expected.contains(&v.checker))
-    })
+    });
+    assert!(is_caught, "{expected:?} miss {sabotage:?}");
 }
 
 #[test]
-fn every_bug_of_a_toy_is_caught() {
-    for bug in Bug::ALL {
-        let expected: &[&str] = match bug {
-            Bug::AcksBeforeFlush | Bug::ServesBeyondHighWatermark => &["I1 acked", "I2 high watermark"],
-            Bug::DropsBatches | Bug::ForgetsProducers => &["I1 acked", "I1 order", "I1 idempotence"],
-            Bug::ReversesBatches => &["I1 acked", "I1 order"],
-            Bug::AnswersTwice | Bug::ForgetsToAnswer => &["I9 answered"],
-            Bug::RegressesHighWatermark => &["I2 high watermark"],
-            Bug::TakesStaleRevisions => &["I7 revisions"],
-            Bug::RecoversWithoutSync | Bug::NeverFlushesReplicated => &["I1 acked", "I2 high watermark"],
-            Bug::RecoversWithoutCrc | Bug::ReadsWrongBytes | Bug::AcceptsDamagedBatches => &["content"],
-            Bug::IgnoresIsr => &["I10 visible"],
-            Bug::StaysLeaderless => &["I11 liveness"],
-            Bug::TakesLastForLargest => &["locate"],
-        };
-        assert!(is_caught(expected, || ToyBuilder { bug: Some(bug) }), "{bug:?}");
+fn every_sabotage_of_a_disk_is_caught() {
+    // The shard itself may notice that flushed data is missing or damaged.
+    for (sabotage, checker) in [
+        (ShardSabotage::EarlyWrites, "I1 acked"),
+        (ShardSabotage::NoSyncs, "I1 acked"),
+        (ShardSabotage::LostWrites, "I1 acked"),
+        (ShardSabotage::RecoversWithoutSync, "I1 acked"),
+        (ShardSabotage::WrongReads, "content"),
+    ] {
+        check_caught(sabotage, &["fatal", checker], RunParams::of_seed);
     }
 }
 
 #[test]
-fn every_sabotage_of_a_real_shard_is_caught() {
-    for sabotage in ShardSabotage::ALL {
-        let expected: &[&str] = match sabotage {
-            // The shard itself notices that flushed data is missing.
-            ShardSabotage::EarlyWrites | ShardSabotage::NoSyncs | ShardSabotage::LostWrites => {
-                &["fatal", "I1 acked"]
-            }
-            ShardSabotage::WrongReads => &["fatal", "content"],
-            ShardSabotage::LostSends | ShardSabotage::LostMail => &["I9 answered"],
-            ShardSabotage::ReorderedMail => &["I1 order", "I1 idempotence"],
-            ShardSabotage::LostStop => &["I11 liveness"],
-            ShardSabotage::WrongOffsets => &["I1 acked"],
-        };
-        let builder = || SaboteurBuilder { inner: ShardBuilder, sabotage };
-        assert!(is_caught(expected, builder), "{sabotage:?}");
+fn every_sabotage_of_a_shard_is_caught_by_its_checker() {
+    for (sabotage, checker) in [
+        (ShardSabotage::WrongOffsets, "I1 acked"),
+        (ShardSabotage::NeverFlushesReplicated, "I1 acked"),
+        (ShardSabotage::IgnoresFsync, "I1 acked"),
+        (ShardSabotage::ReorderedMail, "I1 order"),
+        (ShardSabotage::FalseRefusals, "I1 idempotence"),
+        (ShardSabotage::IgnoresFsync, "I2 high watermark"),
+        (ShardSabotage::RegressesHighWatermark, "I2 high watermark"),
+        (ShardSabotage::TakesStaleRevisions, "I7 revisions"),
+        (ShardSabotage::LostSends, "I9 answered"),
+        (ShardSabotage::LostMail, "I9 answered"),
+        (ShardSabotage::AnswersTwice, "I9 answered"),
+        (ShardSabotage::LostWakeups, "I9 answered"),
+        (ShardSabotage::LostStop, "I11 liveness"),
+        (ShardSabotage::StaysLeaderless, "I11 liveness"),
+        (ShardSabotage::WrongRecords, "content"),
+        (ShardSabotage::FalseRefusals, "content"),
+        (ShardSabotage::MissesLargestTimestamp, "locate"),
+    ] {
+        check_caught(sabotage, &[checker], RunParams::of_seed);
     }
+}
+
+#[test]
+fn a_high_watermark_that_advances_below_the_minimum_isr_is_caught() {
+    check_caught(ShardSabotage::IgnoresIsrMin, &["I10 visible"], RunParams::of_seed);
 }

@@ -30,8 +30,3 @@ fn shards_keep_every_invariant() {
 fn shards_behind_kafka_keep_every_invariant() {
     keeps_every_invariant(NodeKind::Kafka, 100);
 }
-
-#[test]
-fn the_toy_keeps_every_invariant() {
-    keeps_every_invariant(NodeKind::Toy, 50);
-}

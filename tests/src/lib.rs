@@ -22,7 +22,7 @@
 //!
 //! - [`sent_batches`] records what producers sent.
 //! - [`checkers`] compares responses with that record. [`judge`] is the interface that passes it the responses.
-//! - [`toy`] is a small shard with deliberate bugs, which test the checkers.
+//! - [`saboteur`] adds bugs to the real shard, which test the checkers.
 //!
 //! Other modules:
 //!
@@ -65,7 +65,6 @@ pub mod run;
 pub mod saboteur;
 pub mod sent_batches;
 pub mod sequence_tracker;
-pub mod toy;
 pub mod trace;
 pub mod turn;
 pub mod wire;

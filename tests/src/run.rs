@@ -6,7 +6,6 @@ use crate::cluster::scenario::Scenario;
 use crate::cluster::{self, ClusterBuilder};
 use crate::config::Config;
 use crate::node::{KafkaBuilder, ShardBuilder};
-use crate::toy::ToyBuilder;
 use crate::world::{RunOutcome, SimNodeBuilder, SimWorld};
 
 /// The parameters of one simulation run: the random seed and the settings.
@@ -26,19 +25,17 @@ pub enum NodeKind {
     Sim,
     /// Nodes run the production shard code, and clients use the Kafka wire protocol.
     Kafka,
-    Toy,
     /// Several nodes that replicate, with all their shards and control planes.
     Cluster,
 }
 
 impl NodeKind {
-    pub const ALL: [Self; 4] = [Self::Sim, Self::Kafka, Self::Toy, Self::Cluster];
+    pub const ALL: [Self; 3] = [Self::Sim, Self::Kafka, Self::Cluster];
 
     pub fn name(self) -> &'static str {
         match self {
             Self::Sim => "sim",
             Self::Kafka => "kafka",
-            Self::Toy => "toy",
             Self::Cluster => "cluster",
         }
     }
@@ -67,7 +64,6 @@ impl RunParams {
         match self.node {
             NodeKind::Sim => self.run_with(ShardBuilder, print),
             NodeKind::Kafka => self.run_with(KafkaBuilder, print),
-            NodeKind::Toy => self.run_with(ToyBuilder::default(), print),
             NodeKind::Cluster => self.run_with(ClusterBuilder, print),
         }
     }
