@@ -185,6 +185,7 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
         ("users", 60),
         ("handles", 30),
         ("mirror", 15),
+        ("metadata", 12),
     ] {
         let first = Scenario::named(name).unwrap().first;
         for seed in first..first + share_of(seeds) {

@@ -9,7 +9,6 @@
 //! A release build runs everything. So does any build with `ALL_SEEDS=1`, which CI sets.
 
 mod clusters;
-mod controls;
 mod crashes;
 mod disks;
 mod logs;

@@ -1,5 +1,6 @@
 //! Runs a few random seeds of the simulator. The simulator's own binary runs thousands.
 
+use highwater_sim::cluster::config::METADATA_FROM;
 use highwater_sim::run::{NodeKind, RunParams};
 
 use crate::check_determinism;
@@ -8,6 +9,14 @@ use crate::check_determinism;
 fn a_seed_is_one_run() {
     check_determinism(0..16, |seed| {
         let outcome = RunParams::of_seed(seed).run(false);
+        (outcome.hash, outcome.counts)
+    });
+}
+
+#[test]
+fn a_seed_with_an_administrator_is_one_run() {
+    check_determinism(METADATA_FROM + 2..METADATA_FROM + 4, |seed| {
+        let outcome = highwater_sim::cluster::run(seed, false);
         (outcome.hash, outcome.counts)
     });
 }

@@ -94,6 +94,8 @@ pub struct Config {
     pub transactions: bool,
     /// Whether some producers abort without a new epoch, and use the sequence numbers of the aborted batch again.
     pub careless_aborts: bool,
+    /// Whether an administrator sends random requests, while the metadata log is compacted.
+    pub administers: bool,
     pub features: Features,
     pub apps: AppFeatures,
     /// Faults to inject at fixed times, for tests of a specific scenario.
@@ -211,6 +213,7 @@ impl Config {
             groups: false,
             transactions: false,
             careless_aborts: false,
+            administers: false,
             features,
             apps: AppFeatures::default(),
             script: Vec::new(),
@@ -278,7 +281,7 @@ impl Config {
     /// Whether the ordinary producers and consumers use this partition.
     /// They do not use the topics reserved for consumer groups and transactions.
     pub fn is_for_clients(&self, partition: PartitionId) -> bool {
-        !(self.groups || self.transactions || self.has_apps() || self.users.is_some())
+        !(self.groups || self.transactions || self.administers || self.has_apps() || self.users.is_some())
             || partition.topic.0 <= self.client_topics() as u128
     }
 

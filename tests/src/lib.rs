@@ -27,7 +27,6 @@
 //! Other modules:
 //!
 //! - [`logs`] simulates the log of one shard.
-//! - [`controls`] simulates several control planes.
 //! - [`rafts`] simulates the metadata Raft group.
 //! - [`args`] parses the command lines of the simulator and the fuzzer.
 
@@ -44,7 +43,6 @@ pub mod config;
 pub mod conn;
 pub mod consumer;
 pub mod control;
-pub mod controls;
 mod counts;
 pub mod disk;
 pub mod event_queue;

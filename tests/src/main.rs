@@ -16,7 +16,7 @@ use highwater_sim::cluster::config::{AIMED_FROM, SWARM_FROM};
 use highwater_sim::cluster::scenario::Scenario;
 use highwater_sim::config::AppFeatures;
 use highwater_sim::run::{NodeKind, RunParams};
-use highwater_sim::{controls, logs, rafts};
+use highwater_sim::{logs, rafts};
 
 const BALANCER: &str = "balancer";
 const USERS: &str = "users";
@@ -32,8 +32,8 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
   --swarm W      on: each seed switches every feature on or off at random; off: all are on
                  (default: on for odd seeds)
   --node W       sim: real shards behind the simulator's protocol; kafka: behind Kafka's;
-                 log: the log of one shard alone; control: several control planes over an oracle of the
-                 metadata log; raft: the Raft group of the metadata, on openraft and redb; cluster: nodes that
+                 log: the log of one shard alone; control: the same as --scenario metadata;
+                 raft: the Raft group of the metadata, on openraft and redb; cluster: nodes that
                  replicate, with all their shards and control planes, where the seed's range selects the scenario
                  (default: sim for two seeds, kafka for the next two, and so on)
   --with A,B     only those of the seeds that have drawn these features, such as services, queues, bucket, users
@@ -76,8 +76,6 @@ enum SimRun {
     Nodes(RunParams),
     /// Simulates the log storage of one shard, with this seed.
     Log(u64),
-    /// Simulates the control planes of several nodes, with this seed.
-    Control(u64),
     /// Simulates the Raft group that replicates the metadata, with this seed.
     Raft(u64),
 }
@@ -101,7 +99,6 @@ impl SimRun {
         Some(match node {
             None => Self::Nodes(job),
             Some("log") => Self::Log(seed),
-            Some("control") => Self::Control(seed),
             Some("raft") => Self::Raft(seed),
             Some(name) => {
                 Self::Nodes(RunParams { node: NodeKind::ALL.into_iter().find(|n| n.name() == name)?, ..job })
@@ -121,10 +118,6 @@ impl SimRun {
                 let o = logs::run(seed, None, print);
                 (o.hash, o.time, o.violation, o.counts.named().collect())
             }
-            Self::Control(seed) => {
-                let o = controls::run(seed, print);
-                (o.hash, o.time, o.violation, o.counts.named().to_vec())
-            }
             Self::Raft(seed) => {
                 let o = rafts::run(seed, None, print);
                 (o.hash, o.time, o.violation, o.counts.named())
@@ -142,7 +135,6 @@ impl fmt::Display for SimRun {
         let (node, seed) = match self {
             Self::Nodes(job) => return job.fmt(f),
             Self::Log(seed) => ("log", seed),
-            Self::Control(seed) => ("control", seed),
             Self::Raft(seed) => ("raft", seed),
         };
         write!(f, "cargo run --release --bin highwater-sim -- --node {node} --seed {seed} --trace")
@@ -193,6 +185,10 @@ fn parse() -> Result<SimArgs, String> {
             }
             "--node" => {
                 let name = words.value()?;
+                if name == "control" {
+                    scenario = Scenario::named("metadata");
+                    continue;
+                }
                 if SimRun::new(Some(&name), 0, None).is_none() {
                     return Err(format!("{name} is no node"));
                 }

@@ -6,6 +6,7 @@
 //! - The cluster checkers also see the log ends and high watermarks of the replicas.
 
 pub mod acked;
+pub mod admin_answers;
 pub mod agreement;
 pub mod answered;
 pub mod balance;
@@ -17,14 +18,17 @@ pub mod deletions;
 pub mod flushed;
 pub mod high_watermark;
 pub mod histories;
+pub mod images;
 pub mod leaders;
 pub mod liveness;
 pub mod maximal_isr;
 pub mod order;
+pub mod partitions;
 pub mod placement;
 pub mod progress;
 pub mod queues;
 pub mod revisions;
+pub mod shard_views;
 pub mod survivors;
 pub mod tables;
 pub mod transactions;

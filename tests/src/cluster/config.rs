@@ -34,6 +34,8 @@ pub const SWARM_FROM: u64 = 1 << 39;
 pub const HANDLES_FROM: u64 = 1 << 46;
 /// The seeds from this one on have a mirror, and some of them the other applications.
 pub const MIRROR_FROM: u64 = 1 << 47;
+/// The seeds from this one on have an administrator who changes the metadata, and few records.
+pub const METADATA_FROM: u64 = 1 << 48;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -47,6 +49,11 @@ pub fn of_seed(seed: u64, swarm: bool) -> Config {
     }
     if super::users::is_users_seed(seed) {
         return super::users::of_seed(seed, features);
+    }
+    if seed >= METADATA_FROM {
+        let plain = with((seed - METADATA_FROM) % GROUPS_FROM, Features { replicated: false, ..features });
+        let shards = plain.shards.clone();
+        return Config { seed, shards, administers: true, relieve_every: None, ..with_few_records(plain) };
     }
     let is_wide = (WIDE_FROM..AIMED_FROM).contains(&seed);
     let drawn = if is_wide { seed - WIDE_FROM } else { seed };
@@ -162,6 +169,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         groups,
         transactions,
         careless_aborts: is_swarm && Rng::new(seed, "careless aborts", 0).flip(),
+        administers: false,
         file_bytes: file_kib * 1024,
         batch_bytes_max: u32::try_from(file_kib * 1024 / 4).expect("small"),
         flush_interval: ms(r.range(1..30)),

@@ -95,6 +95,13 @@ counts! {
     /// Programs that outlived their engine.
     programs_stopped,
     membership_changes,
+    admin_requests_done,
+    admin_requests_refused,
+    admin_requests_without_controller,
+    admin_requests_timed_out,
+    parts_of_large_topics,
+    metadata_snapshots,
+    proposals_in_doubt,
     changes_of_voters,
     forced_removals,
     refused_removals,

@@ -13,11 +13,11 @@ use highwater::metadata::image::Endpoint;
 use highwater_shards::time::Instant;
 
 use super::ControlPlanes;
+use super::harness::cluster_address;
 use super::members::{MemberEvent, NodeRole, schedule};
 use crate::checkers::{CheckResult, ONE_CLUSTER, broken};
 use crate::cluster::plane::ClusterCx;
 use crate::cluster::{index_of, node_id};
-use crate::controls::harness::cluster_address;
 use crate::world::Intervention;
 
 fn seeds(cx: &ClusterCx<'_>) -> Vec<Endpoint> {

@@ -7,11 +7,10 @@ use highwater::control::liveness::{GossipStateChange, Hint, LastContactReport};
 use highwater::control::{Input, membership};
 use highwater::metadata::image::Incarnation;
 
-use super::{ControlPlanes, IDLE_STEP, SimClusterEvent, to_host};
+use super::{ControlPlanes, IDLE_STEP, SimClusterEvent, harness, to_host};
 use crate::checkers::CheckResult;
 use crate::cluster::node_id;
 use crate::cluster::plane::ClusterCx;
-use crate::controls::harness;
 
 impl ControlPlanes {
     pub(super) fn leader_is_well(&self, leader: usize, cx: &ClusterCx<'_>) -> bool {

@@ -6,12 +6,15 @@
 //!
 //! All nodes vote, except in a users' cluster. There the nodes' own state machines found the cluster and choose its voters.
 
+mod admin;
 mod balancers;
 mod forming;
 mod handoffs;
+pub mod harness;
 mod leader;
 mod members;
 mod operator;
+pub mod oracle;
 mod plot;
 
 use std::collections::BTreeMap;
@@ -21,7 +24,6 @@ use highwater::control::lease::{LeaseDurations, LeaseRequest};
 use highwater::control::{Control, Input, LeaseId, Output};
 use highwater::metadata::command::Entry;
 use highwater::metadata::image::{FeatureLevel, Incarnation, PartitionState};
-use highwater::metadata::placement::Placement;
 use highwater::metadata::request::{Reply, Request};
 use highwater_shards::handoff::{HandoffReport, ShardPlacements};
 use highwater_shards::host::GuestId;
@@ -31,10 +33,13 @@ use highwater_shards::marks;
 use highwater_shards::shard::BoxedHost;
 use highwater_shards::time::Instant;
 
+use self::admin::AdminWorkload;
 use self::balancers::{Balancers, OF_BALANCER};
 use self::handoffs::HandoffWorkload;
+use self::harness::{ControlHarness, HarnessSettings};
 use self::members::{LogMembership, MemberEvent, OF_ROSTER};
 pub use self::operator::{prefer_another, reassign, set};
+use self::oracle::{EntryOrigin, MetadataLogOracle};
 use self::plot::{OF_PLOT, PlotState};
 use super::apps::{Apps, OF_APPS, TaskEffect};
 use super::config::Config;
@@ -43,12 +48,11 @@ use super::judge::ClusterCheckers;
 use super::plane::{ClusterCx, FromShard, assignment, translated};
 use super::transactions::{OF_CLIENT, OF_TRANSACTIONS, TxnWorkload};
 use super::{index_of, node_id};
-use crate::checkers::{CheckResult, broken};
+use crate::checkers::images::{self, ImageChecker};
+use crate::checkers::shard_views::ShardViewChecker;
+use crate::checkers::{CheckResult, broken, partitions};
 use crate::clocks;
 use crate::config::DamageScope;
-use crate::controls::ControlRunCounts;
-use crate::controls::harness::{self, ControlHarness, HarnessSettings};
-use crate::controls::oracle::{EntryOrigin, MetadataLogOracle};
 use crate::front::{SimFront, SimWire, is_kafka};
 use crate::net::ProcessState;
 use crate::plane::{CommittedAssignments, KafkaOutput, Plane};
@@ -61,7 +65,6 @@ const IDLE_STEP: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct ControlPlanes {
     oracle: MetadataLogOracle,
-    counts: ControlRunCounts,
     members: Vec<PlaneNode>,
     committed_assignments: CommittedAssignments,
     has_changed: bool,
@@ -84,6 +87,7 @@ pub struct ControlPlanes {
     groups: GroupWorkload,
     transactions: TxnWorkload,
     apps: Option<Apps>,
+    admin: Option<AdminWorkload>,
     /// `None` if all nodes are voters from the start.
     membership: Option<LogMembership>,
     plot: Option<PlotState>,
@@ -102,6 +106,8 @@ struct PlaneNode {
     timer: Option<Instant>,
     /// Number of times that the timer was set. Timer events that carry an older number are ignored.
     timers: u64,
+    images: ImageChecker,
+    shard_views: ShardViewChecker,
 }
 
 #[derive(Debug)]
@@ -112,6 +118,8 @@ pub enum SimClusterEvent {
     Create,
     /// An operator moves a replica to another shard of its node.
     Handoff,
+    /// The administrator sends a request.
+    Administer,
     /// The balancers take a step.
     Balance,
     /// A proposal reaches the leader of the metadata log.
@@ -152,7 +160,16 @@ pub enum PlaneNodeEvent {
 impl PlaneNode {
     fn new(node: usize) -> Self {
         let host = ControlHarness::new(node_id(node));
-        Self { host, stopped: false, heard: Instant::ZERO, is_reported_dead: false, timer: None, timers: 0 }
+        Self {
+            host,
+            stopped: false,
+            heard: Instant::ZERO,
+            is_reported_dead: false,
+            timer: None,
+            timers: 0,
+            images: ImageChecker::default(),
+            shard_views: ShardViewChecker::default(),
+        }
     }
 }
 
@@ -182,8 +199,12 @@ impl ControlPlanes {
     fn on_output(&mut self, node: usize, output: Output, cx: &mut ClusterCx<'_>) -> CheckResult {
         let incarnation = self.members[node].host.incarnation;
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
+        if let Output::ToShard { shard, message } = &output {
+            self.members[node].shard_views.on_told(node_id(node), *shard, message)?;
+        }
         match output {
             Output::Propose { proposal, entry } => {
+                images::check_proposed(&entry)?;
                 cx.later
                     .push((soon, SimClusterEvent::Arrive { origin: (node, incarnation, proposal), entry }));
             }
@@ -208,6 +229,10 @@ impl ControlPlanes {
                     cx.out.push((node, shard, translated(message, cx.config)));
                 }
             },
+            Output::Keep { id, .. } if self.admin_fault_strikes(50) => {
+                let failed = Input::KeepFailed { id, reason: "disk full".to_owned() };
+                keep(node, incarnation, harness::HarnessEvent::Input(failed), cx);
+            }
             Output::Keep { id, changes } => {
                 keep(node, incarnation, harness::HarnessEvent::Keep(id, changes, Vec::new()), cx)
             }
@@ -252,7 +277,10 @@ impl ControlPlanes {
                 self.transactions.on_reply(node, id, reply, cx)?
             }
             Output::LocalReply { id, reply } => {
-                if let Reply::Group(reply) = reply {
+                if let Some(admin) = &mut self.admin {
+                    cx.judge.tell(|| format!("node {} answers {id:?}: {reply:?}", node_id(node)));
+                    admin.on_reply(id, &reply, self.oracle.newest())?;
+                } else if let Reply::Group(reply) = reply {
                     cx.judge.tell(|| format!("node {} answers {id:?}: {reply:?}", node_id(node)));
                     self.groups.coordinator_checker.on_reply(cx.now, id, &reply)?;
                     cx.later
@@ -274,13 +302,16 @@ impl ControlPlanes {
     }
 
     fn append(&mut self, entry: Entry, origin: Option<EntryOrigin>, cx: &mut ClusterCx<'_>) {
-        self.oracle.append(entry, origin, &mut self.counts);
+        self.oracle.append(entry, origin);
         let image = self.oracle.newest();
         self.groups.coordinator_checker.on_image(cx.now, image);
         if let Some(apps) = &self.apps {
             apps.on_committed(cx.now, image);
-            self.committed_assignments.retain(|id, _| image.topic_by_id(id.topic).is_some());
         }
+        let assigned = self.committed_assignments.len();
+        self.committed_assignments.retain(|id, _| image.topic_by_id(id.topic).is_some());
+        // Producers do not use the topics that applications delete.
+        self.has_changed |= self.apps.is_none() && self.committed_assignments.len() < assigned;
         for (node, member) in self.members.iter_mut().enumerate() {
             if std::mem::take(&mut member.host.awaits_entry) {
                 let at = cx.now + cx.rng.between(Duration::ZERO, Duration::from_millis(4));
@@ -325,7 +356,10 @@ impl ControlPlanes {
     fn check_entries(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
         while self.entries_checked < self.oracle.len() {
             let [old, new] = [0, 1].map(|after| self.oracle.image(self.entries_checked + after));
+            let (entry, _) = self.oracle.entry(self.entries_checked).expect("it is within the log");
             self.entries_checked += 1;
+            partitions::check_entry(old, entry, new)?;
+            self.admin.iter_mut().try_for_each(|admin| admin.on_entry(old, entry, new))?;
             if old.feature_level >= FeatureLevel::SUCCESSION && cx.config.damage.is_none() {
                 for topic in new.topics_changed_since(old) {
                     for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
@@ -416,7 +450,7 @@ impl ControlPlanes {
         }
     }
 
-    /// Delivers the next entry of the metadata log to the node.
+    /// Delivers the next entry of the metadata log to the node, or a snapshot if that entry is compacted.
     fn on_deliver(&mut self, node: usize, cx: &mut ClusterCx<'_>) -> CheckResult {
         if self.members[node].host.applied == self.oracle.len() {
             self.members[node].host.awaits_entry = true;
@@ -429,10 +463,26 @@ impl ControlPlanes {
         if !cx.net.is_open(cx.net.controller(), node) || !cx.net.runs(node, cx.now) {
             return Ok(());
         }
-        match self.members[node].host.next_entry(node, &self.oracle) {
-            Some(input) => self.input(node, input, cx),
-            None => Ok(()),
+        if let Some((snapshot, in_doubt)) = self.members[node].host.next_snapshot(node, &self.oracle) {
+            let counts = &mut self.admin.as_mut().expect("only such a run compacts the log").counts;
+            counts.metadata_snapshots += 1;
+            // The node cannot know whether the snapshot includes the entry that it has proposed.
+            if let Some(proposal) = in_doubt {
+                counts.proposals_in_doubt += 1;
+                cx.later.push((
+                    cx.now + pause,
+                    to_host(node, incarnation, harness::HarnessEvent::Lost(proposal)),
+                ));
+            }
+            self.input(node, snapshot, cx)?;
+        } else if let Some(entry) = self.members[node].host.next_entry(node, &self.oracle) {
+            self.input(node, entry, cx)?;
         }
+        let PlaneNode { host, images, .. } = &mut self.members[node];
+        let image = host.control.as_ref().expect("it is up").image();
+        images.check(host.id, image, |revision| {
+            self.oracle.image(usize::try_from(revision.0).expect("few entries"))
+        })
     }
 }
 
@@ -494,7 +544,6 @@ impl Plane<SimWire> for ControlPlanes {
     fn new(config: &Config) -> Self {
         Self {
             oracle: MetadataLogOracle::new(),
-            counts: ControlRunCounts::default(),
             members: (0..config.nodes).map(PlaneNode::new).collect(),
             committed_assignments: CommittedAssignments::new(),
             has_changed: false,
@@ -513,6 +562,7 @@ impl Plane<SimWire> for ControlPlanes {
             groups: GroupWorkload::default(),
             transactions: TxnWorkload::new(),
             apps: config.has_apps().then(|| Apps::new(config)),
+            admin: config.administers.then(|| AdminWorkload::new(config)),
             membership: config.users.as_ref().map(|_| LogMembership::default()),
             plot: config.users.as_ref().map(PlotState::new),
             entries_checked: 0,
@@ -524,6 +574,9 @@ impl Plane<SimWire> for ControlPlanes {
         cx.later.push((cx.now + self.patience * 4, SimClusterEvent::Create));
         if cx.config.handoff_every.is_some() {
             cx.later.push((cx.now + cx.config.fault_free_start / 2, SimClusterEvent::Handoff));
+        }
+        if self.admin.is_some() {
+            cx.later.push((cx.now + cx.config.fault_free_start, SimClusterEvent::Administer));
         }
         self.groups.begin(cx.config, cx);
         cx.judge.allows_loss = cx.config.allows_loss;
@@ -540,7 +593,7 @@ impl Plane<SimWire> for ControlPlanes {
             seed: cx.rng.draw(),
             shards: cx.config.shards[node],
             lease: LeaseDurations::of(self.patience),
-            placement: Placement::default(),
+            placement: self.admin.as_mut().map(AdminWorkload::placement).unwrap_or_default(),
             // Few coordinators last for the usual 3 s while there are faults.
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
             feature_level: if cx.config.outdated == Some(node) && self.members[node].host.incarnation == 0 {
@@ -563,6 +616,7 @@ impl Plane<SimWire> for ControlPlanes {
         };
         let member = &mut self.members[node];
         (member.stopped, member.timer) = (false, None);
+        member.shard_views = ShardViewChecker::default();
         member.host.rack = match &cx.config.users {
             Some(users) => users.rack(node),
             None => cx.config.balancing.as_ref().and_then(|run| run.rack(node)),
@@ -593,6 +647,7 @@ impl Plane<SimWire> for ControlPlanes {
     fn down(&mut self, node: usize) {
         self.members[node].host.end();
         self.handoffs.on_down(node);
+        self.admin.iter_mut().for_each(|admin| admin.on_down(node));
         self.membership.iter_mut().for_each(|log| drop(log.roles.remove(&node)));
         self.apps.iter().for_each(|apps| apps.on_down(node));
         // The other nodes notice this at the next heartbeat.
@@ -678,6 +733,7 @@ impl Plane<SimWire> for ControlPlanes {
             SimClusterEvent::Apps => self.run_apps(cx),
             SimClusterEvent::Tick => self.on_tick(cx).and_then(|()| self.follow_plot(cx)),
             SimClusterEvent::Balance => self.step_balancers(cx),
+            SimClusterEvent::Administer => self.administer(cx),
             SimClusterEvent::Handoff => self.hand_off(cx),
             SimClusterEvent::Transaction(number) => {
                 if self.is_healing {
@@ -699,7 +755,8 @@ impl Plane<SimWire> for ControlPlanes {
                     cx.later.push((cx.now + self.patience, SimClusterEvent::Arrive { origin, entry }));
                     return Ok(());
                 };
-                if node != leader && (!cx.net.is_open(node, controller) || cx.rng.chance(20)) {
+                let is_lost = node != leader && (!cx.net.is_open(node, controller) || cx.rng.chance(20));
+                if is_lost || self.admin_fault_strikes(40) {
                     cx.later.push((soon, to_host(node, incarnation, harness::HarnessEvent::Lost(proposal))));
                     return Ok(());
                 }
@@ -800,6 +857,7 @@ impl Plane<SimWire> for ControlPlanes {
         let why_unrecovered = self
             .why_replicas_unrecovered()
             .or_else(|| self.why_plot_unfinished())
+            .or_else(|| self.why_admin_unfinished())
             .or_else(|| self.handoffs.why_unrecovered())
             .or_else(|| self.balancers.why_unrecovered());
         let why_unrecovered = why_unrecovered.or_else(|| {
@@ -832,6 +890,7 @@ impl Plane<SimWire> for ControlPlanes {
         counts.stops_before_registration = self.stops_before_registration;
         (counts.transactions_committed, counts.aborted_batches_skipped) = self.transactions.checker.counts();
         self.apps.iter().for_each(|apps| apps.count(counts));
+        self.admin.iter().for_each(|admin| counts.add(&admin.counts));
         if let (Some(plot), Some(log)) = (&self.plot, &self.membership) {
             (counts.forced_removals, counts.refused_removals) = (plot.forced_removals, plot.refused_removals);
             counts.partitions_written_off = plot.written_off.len() as u64;

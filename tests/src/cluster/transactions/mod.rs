@@ -27,7 +27,7 @@ use super::{index_of, node_id};
 use crate::checkers::tables::TableChecker;
 use crate::checkers::transactions::{NAME, TransactionChecker};
 use crate::checkers::{CheckResult, broken};
-use crate::controls::harness;
+use crate::cluster::controls::harness;
 
 /// Flag bit in a shard operation's id. Set if a simulated client sent the operation, clear if the control plane did.
 pub const OF_CLIENT: u64 = 1 << 63;

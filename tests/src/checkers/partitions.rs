@@ -5,13 +5,33 @@
 
 use std::sync::Arc;
 
-use highwater::metadata::image::{Image, PartitionState};
+use highwater::metadata::command::Entry;
+use highwater::metadata::image::{FeatureLevel, Image, PartitionState};
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 
-use crate::checkers::{CheckResult, broken};
+use super::{CheckResult, broken};
+
+pub const NAME: &str = "partitions";
+
+/// Checks each command of the entry that has turned `old` into `new`.
+///
+/// From [`FeatureLevel::REPAIR`] on, elections also compare the replicas' logs, which these rules do not describe.
+pub fn check_entry(old: &Image, entry: &Entry, new: &Image) -> CheckResult {
+    if new.feature_level >= FeatureLevel::REPAIR {
+        return Ok(());
+    }
+    let mut before = old.clone();
+    for command in &entry.commands[..entry.commands.len().saturating_sub(1)] {
+        let mut after = before.clone();
+        after.try_out(command);
+        check(&before, &after)?;
+        before = after;
+    }
+    check(&before, new)
+}
 
 /// Checks that the partitions in `new` are valid, and that their transitions from `old` are legal.
-pub fn check(old: &Image, new: &Image) -> CheckResult {
+fn check(old: &Image, new: &Image) -> CheckResult {
     // An unchanged partition can only become invalid through a change of the nodes.
     let none = Image::default();
     for topic in new.topics_changed_since(if old.nodes == new.nodes { old } else { &none }) {
@@ -29,8 +49,7 @@ pub fn check(old: &Image, new: &Image) -> CheckResult {
 }
 
 fn state_holds(id: PartitionId, state: &PartitionState, image: &Image) -> CheckResult {
-    let wrong =
-        |what: &str| Err(broken("partitions", format!("{id} {what} at {}: {state:?}", image.revision)));
+    let wrong = |what: &str| Err(broken(NAME, format!("{id} {what} at {}: {state:?}", image.revision)));
     let held = |nodes: &[NodeId]| nodes.iter().all(|node| state.replicas.contains(node));
     if ![&state.isr, &state.elr, &state.adding, &state.removing].iter().all(|nodes| held(nodes)) {
         return wrong("counts on a node that does not hold it");
@@ -54,7 +73,7 @@ fn state_holds(id: PartitionId, state: &PartitionState, image: &Image) -> CheckR
 }
 
 fn step_holds(id: PartitionId, old: &PartitionState, new: &PartitionState, image: &Image) -> CheckResult {
-    let wrong = |what: &str| Err(broken("partitions", format!("{id} {what}: {old:?} {new:?}")));
+    let wrong = |what: &str| Err(broken(NAME, format!("{id} {what}: {old:?} {new:?}")));
     if old == new {
         return Ok(());
     }

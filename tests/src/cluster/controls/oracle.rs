@@ -2,14 +2,9 @@
 //! as soon as it is appended. The simulation decides when each node learns of an entry.
 
 use highwater::control::ProposalId;
-use highwater::metadata::command::{Command, Entry};
+use highwater::metadata::command::Entry;
 use highwater::metadata::image::Image;
-use highwater_shards::ids::{PartitionId, Revision};
-
-use super::ControlRunCounts;
-
-/// Largest size of a proposed entry with its envelope, in bytes.
-pub const ENTRY_BYTES_MAX: usize = 64 * 1024 + 16;
+use highwater_shards::ids::Revision;
 
 /// The origin of an entry: the index of the node that proposed it, the node's incarnation, and the proposal.
 pub type EntryOrigin = (usize, u32, ProposalId);
@@ -50,29 +45,9 @@ impl MetadataLogOracle {
         self.images.last().expect("the empty one is always there")
     }
 
-    pub fn append(&mut self, entry: Entry, origin: Option<EntryOrigin>, counts: &mut ControlRunCounts) {
+    pub fn append(&mut self, entry: Entry, origin: Option<EntryOrigin>) {
         let mut image = self.newest().clone();
-        let (delta, _) = image.apply(Revision(image.revision.0 + 1), &entry);
-        counts.entries += 1;
-        let old = self.newest();
-        let moved = |id: &&PartitionId| {
-            old.partition(**id).is_some_and(|p| p.leader != image.partition(**id).and_then(|p| p.leader))
-        };
-        counts.leaders_changed += delta.changed.iter().filter(moved).count() as u64;
-        for command in &entry.commands {
-            match command {
-                Command::Stage(_) => counts.staged += 1,
-                Command::FenceNode { .. } => counts.fenced += 1,
-                Command::StopNode { .. } => counts.stops += 1,
-                Command::ElectLeaders(_) => counts.elections += 1,
-                Command::AlterIsr(alter) => {
-                    counts.isr_proposals +=
-                        alter.topics.iter().map(|t| t.partitions.len() as u64).sum::<u64>();
-                }
-                Command::Reassign(_) => counts.reassignments += 1,
-                _ => {}
-            }
-        }
+        image.apply(Revision(image.revision.0 + 1), &entry);
         self.images.push(image);
         self.entries.push((entry, origin));
     }

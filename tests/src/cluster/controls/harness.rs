@@ -1,5 +1,4 @@
 //! Hosts one simulated node's control plane, and keeps the state that survives a restart.
-//! Both the control plane simulation and the cluster simulation use this module.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,7 +65,7 @@ pub enum HarnessEvent {
     Keep(KeepId, Placements, Arrivals),
 }
 
-/// The control plane settings that each simulation chooses when it starts a node.
+/// The control plane settings that the simulation chooses when it starts a node.
 #[derive(Clone, Debug)]
 pub struct HarnessSettings {
     pub seed: u64,
@@ -224,6 +223,24 @@ impl ControlHarness {
         }
         let revision = oracle.image(self.applied).revision;
         Some(Input::Committed { revision, proposal: own, entry })
+    }
+
+    /// Installs the log's snapshot if the node's next entry is compacted. Returns the input that tells the control plane
+    /// of it, and the node's pending proposal if the snapshot includes that.
+    pub fn next_snapshot(
+        &mut self,
+        node: usize,
+        oracle: &MetadataLogOracle,
+    ) -> Option<(Input, Option<ProposalId>)> {
+        let skipped = self.applied..oracle.compacted;
+        if skipped.is_empty() {
+            return None;
+        }
+        self.applied = skipped.end;
+        let mut origins = skipped.filter_map(|at| oracle.entry(at)?.1);
+        let included =
+            self.proposal.filter(|&own| origins.any(|origin| origin == (node, self.incarnation, own)));
+        Some((Input::Image(Box::new(oracle.image(self.applied).clone())), included))
     }
 
     /// Applies an event to the host, and returns the resulting input for the control plane.
