@@ -3,14 +3,21 @@
 use std::time::Duration;
 
 use highwater_shards::ids::ShardId;
+use highwater_sim::cluster::ClusterBuilder;
 use highwater_sim::config::{Config, Features};
-use highwater_sim::node::ShardBuilder;
 use highwater_sim::world::{RunOutcome, SimFault, SimWorld};
 
-fn run(config: Config) -> RunOutcome {
+/// The times of the script count from the end of the node's start.
+fn run(mut config: Config) -> RunOutcome {
+    config.script.iter_mut().for_each(|(at, _)| *at += config.fault_free_start);
     let seed = config.seed;
-    let outcome = SimWorld::new(config, ShardBuilder, false).run();
+    let outcome = SimWorld::new(config, ClusterBuilder, false).run();
     assert_eq!(outcome.violation, None, "seed {seed}");
+    assert!(
+        outcome.counts.bad_disks > 0 && outcome.counts.acked_batches > 0,
+        "seed {seed}: {:?}",
+        outcome.counts
+    );
     outcome
 }
 

@@ -96,8 +96,7 @@ pub struct ClientContext<'a> {
     pub judge: &'a mut dyn Judge,
     /// The existing partitions.
     pub partitions: &'a [PartitionId],
-    /// The leader and replicas of each partition, for routing calls. May be outdated. `None` in a single-node
-    /// simulation.
+    /// The leader and replicas of each partition, for routing calls. May be outdated.
     pub committed_assignments: Option<&'a CommittedAssignments>,
     /// Indexes of the nodes that accept connections.
     pub serving: Vec<usize>,

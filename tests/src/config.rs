@@ -94,6 +94,11 @@ pub struct Config {
     pub transactions: bool,
     /// Whether some producers abort without a new epoch, and use the sequence numbers of the aborted batch again.
     pub careless_aborts: bool,
+    /// Whether the checkers of a single node judge what clients hear. Unlike a cluster's, they know which
+    /// acknowledged records a crash may lose, and how soon a read is answered.
+    pub is_single_node: bool,
+    /// Whether producers and consumers use Kafka's protocol instead of the simulator's.
+    pub speaks_kafka: bool,
     /// Whether an administrator sends random requests, while the metadata log is compacted.
     pub administers: bool,
     pub features: Features,
@@ -181,9 +186,10 @@ impl Config {
             producer_rests: us(1500),
             consumer_rests: ms(3),
             plain_producers: if features.idempotent { 500 } else { 1000 },
-            fault_free_start: ms(2),
-            duration: ms(r.range(100..1200)),
-            fault_every: ms(2)..ms(r.range(20..100)),
+            // By then the node has registered, and leads the topics.
+            fault_free_start: ms(60),
+            duration: ms(r.range(150..1500)),
+            fault_every: ms(2)..ms(r.range(30..150)),
             fault_lasts: us(100)..ms(30),
             down: [ms(1)..ms(3), ms(1)..ms(10), ms(1)..ms(10)],
             relieve_every: None,
@@ -202,7 +208,7 @@ impl Config {
             wake: us(0)..us(r.range(2..60)),
             socket_bytes: *r.pick(&[1024, 8 * 1024, 64 * 1024]),
             silence: ms(1)..ms(10),
-            session: ms(1000),
+            session: ms(50),
             lag_max: ms(10_000),
             view_lasts: ms(1)..ms(10),
             file_bytes: file_kib * 1024,
@@ -213,6 +219,8 @@ impl Config {
             groups: false,
             transactions: false,
             careless_aborts: false,
+            is_single_node: true,
+            speaks_kafka: false,
             administers: false,
             features,
             apps: AppFeatures::default(),
@@ -236,8 +244,10 @@ impl Config {
     }
 
     /// Returns the partition's entry of `topics`. The topics of applications have none.
+    /// Topics that a fault creates repeat the entries.
     pub fn topic(&self, partition: PartitionId) -> Option<&SimTopic> {
-        self.topics.get(usize::try_from(partition.topic.0).ok()? - 1)
+        let at = usize::try_from(partition.topic.0).ok()? - 1;
+        self.topics.get(if self.features.topics { at % self.topics.len() } else { at })
     }
 
     /// Whether faults aim at marks. Such a run also checks the replicas of the topics that transactions use.

@@ -75,7 +75,7 @@ impl SimConsumer {
             }
             (WireCall::Read(read), WireAnswer::Read(Err(PartitionError::OffsetOutOfRange))) => {
                 let (partition, offset) = (read.partition, read.offset);
-                let least = context.judge.least(partition, &open.known);
+                let least = open.known.least;
                 if !read.from_follower && (context.judge.deleted(partition)..=least).contains(&offset.0) {
                     let what =
                         format!("{partition}: {offset} is out of range, though {least} had been passed");
@@ -98,9 +98,7 @@ impl SimConsumer {
                     context.judge.on_largest(open, partition, offset, context.now)
                 }
                 // There is no largest timestamp if there are no records.
-                (Locate::LargestTimestamp, None)
-                    if context.judge.least(partition, &open.known) <= context.judge.deleted(partition) =>
-                {
+                (Locate::LargestTimestamp, None) if open.known.least <= context.judge.deleted(partition) => {
                     Ok(())
                 }
                 (at, found) => Err(broken("locate", format!("{partition}: {at:?}: {found:?}"))),

@@ -91,14 +91,10 @@ features! {
     idempotent,
     /// Creates and deletes topics at random during the run.
     topics,
-    /// Bumps the leader epoch of a random partition without changing its leader or ISR.
+    /// Bumps the leader epochs of the partitions without changing their leader or ISR.
     epochs,
-    /// A partition has no leader for a while.
+    /// The partitions have no leader for a while.
     leaderless,
-    /// A partition has too few in-sync replicas for a while.
-    isr_min,
-    /// Temporarily adds an unresponsive replica to the ISR of a partition.
-    isr_wide,
     /// Old metadata deltas arrive again.
     stale_deltas,
 }
@@ -153,15 +149,12 @@ impl Features {
         ..Self::ALL
     };
 
-    /// The faults and client behaviors available in a cluster run. Faults that edit the metadata directly are disabled,
-    /// because they need the scripted control core of a single-node run.
+    /// The faults and client behaviors available in a cluster run. Those of a single node's metadata are disabled.
     pub const OF_CLUSTER: Self = Self {
         idempotent: false,
         topics: false,
         epochs: false,
         leaderless: false,
-        isr_min: false,
-        isr_wide: false,
         stale_deltas: false,
         ..Self::ALL
     };

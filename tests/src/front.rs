@@ -5,6 +5,7 @@
 //! The read is then retried once.
 //!
 //! In a run with handles, the same shards also have the real Kafka front. A connection's listener selects the protocol.
+//! In a run whose clients speak Kafka's protocol, that front serves all connections.
 
 use std::collections::VecDeque;
 use std::mem::discriminant;
@@ -22,17 +23,19 @@ use highwater_shards::ids::{
 use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError, Token};
 use highwater_shards::time::Instant;
 
-use crate::wire::{
-    ReadCall, ScriptedMetadata, WireAnswer, WireCall, WireProtocol, WireReadAnswer, WireResponse,
-};
+use crate::wire::{ReadCall, SimView, WireAnswer, WireCall, WireProtocol, WireReadAnswer, WireResponse};
 
-/// The client side of the simulator's minimal test protocol. [`SimFront`] is the server side.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SimWire;
+/// The client side of the run's protocol. [`SimFront`] is the server side.
+#[derive(Clone, Copy, Debug)]
+pub struct SimWire {
+    pub speaks_kafka: bool,
+}
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct SimFront {
     pub kafka: Option<Box<Kafka>>,
+    /// Whether `kafka` also serves the simulator's own clients.
+    pub speaks_kafka: bool,
 }
 
 /// The listener of Kafka clients. Those on other nodes arrive at [`ConnId::NODES`].
@@ -96,19 +99,10 @@ const NEW_PRODUCER: u8 = 4;
 impl WireProtocol for SimWire {
     type Front = SimFront;
 
-    fn front(&self) -> SimFront {
-        SimFront::default()
-    }
-
-    fn view(&self, metadata: &Arc<ScriptedMetadata>) -> Arc<ScriptedMetadata> {
-        metadata.clone()
-    }
-
-    fn answer(&self, _: Request, producer: ProducerId) -> request::Reply {
-        request::Reply::NewProducerId(Ok((producer, ProducerEpoch(0))))
-    }
-
     fn encode(&self, call: &WireCall, correlation: u32) -> Bytes {
+        if self.speaks_kafka {
+            return crate::kafka::encode(call, correlation);
+        }
         let mut out = BytesMut::with_capacity(96);
         out.put_u32(correlation);
         match call {
@@ -150,7 +144,10 @@ impl WireProtocol for SimWire {
         out.freeze()
     }
 
-    fn decode(&self, _: &WireCall, mut frame: Bytes) -> Result<WireResponse, String> {
+    fn decode(&self, call: &WireCall, mut frame: Bytes) -> Result<WireResponse, String> {
+        if self.speaks_kafka {
+            return crate::kafka::decode(call, frame);
+        }
         if frame.len() < 14 {
             return Err(format!("an answer of {} bytes", frame.len()));
         }
@@ -182,7 +179,7 @@ fn with_kafka<T>(
     cx: &mut Cx<'_, SimFront>,
     call: impl FnOnce(&mut Kafka, &mut Cx<'_, Kafka>) -> T,
 ) -> T {
-    let kafka = kafka.as_mut().expect("only a run with handles has Kafka connections");
+    let kafka = kafka.as_mut().expect("a run with Kafka connections has that front");
     let (&mut Cx { now, shard, conn, view, .. }, mut acts) = (&mut *cx, Vec::new());
     let result = call(kafka, &mut Cx { now, shard, conn, view: &view.image, acts: &mut acts });
     cx.acts.extend(acts.into_iter().map(Act::into_act_of));
@@ -203,12 +200,12 @@ macro_rules! dispatch {
 
 impl Front for SimFront {
     type Session = AnySession;
-    type View = Arc<ScriptedMetadata>;
+    type View = Arc<SimView>;
     type Request = Request;
     type Reply = request::Reply;
 
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> AnySession {
-        if !is_kafka(cx.conn) {
+        if !self.speaks_kafka && !is_kafka(cx.conn) {
             return AnySession::Sim(SimSession::default());
         }
         AnySession::Kafka(Box::new(with_kafka(&mut self.kafka, cx, |kafka, cx| kafka.open(cx, peer))))
@@ -259,7 +256,7 @@ impl Front for SimFront {
         self.kafka.as_ref().is_none_or(|kafka| kafka.is_ready(&view.image))
     }
 
-    fn local_shard(view: &Arc<ScriptedMetadata>, partition: PartitionId) -> Option<ShardId> {
+    fn local_shard(view: &Arc<SimView>, partition: PartitionId) -> Option<ShardId> {
         view.partitions.get(&partition).map(|p| p.0).or_else(|| view.image.local_shard(partition))
     }
 }

@@ -1,5 +1,5 @@
 //! The interface through which the clients and the simulation report to the invariant checkers. It is implemented by
-//! [`crate::checkers::NodeCheckers`] for a single node, and by [`crate::cluster::judge::ClusterCheckers`] for a cluster.
+//! [`crate::cluster::judge::ClusterCheckers`].
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -9,7 +9,6 @@ use highwater_shards::mail::{Assignment, PartitionError};
 use highwater_shards::shard::ReplicaOffsets;
 use highwater_shards::time::Instant;
 
-use crate::checkers::high_watermark::WatermarkFloor;
 use crate::checkers::revisions::RevisionChecker;
 use crate::checkers::survivors::FinalPartitionState;
 use crate::checkers::{CheckResult, Violation, broken};
@@ -25,19 +24,16 @@ use crate::world::Counts;
 /// The response must not report an older state.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KnownWatermarks {
-    /// The high watermarks that clients had seen before a request. [`Judge::least`] derives the response's lower bound
-    /// from these values. Used only in single-node runs.
-    pub floor: WatermarkFloor,
-    /// Lower bound for the high watermark in a leader's response. Used only in cluster runs.
+    /// Lower bound for the high watermark in a leader's response.
     /// The bound includes only the values that the target node must know.
     pub least: u64,
     /// The partition's latest leader epoch when the request was sent. `None` unless the checkers had seen the target
-    /// node lead in that epoch. Used only in cluster runs.
+    /// node lead in that epoch.
     pub led: Option<LeaderEpoch>,
 }
 
 pub trait Judge: Debug {
-    fn new(print: bool) -> Self
+    fn new(config: &Config, print: bool) -> Self
     where
         Self: Sized;
 
@@ -51,9 +47,9 @@ pub trait Judge: Debug {
 
     /// Called before a producer builds a batch.
     /// Lets the checkers tag the batch with data for later checks, such as the broker's current incarnation.
-    fn on_wanted(&self, _: &mut NewBatchParams) {}
+    fn on_wanted(&self, _: &mut NewBatchParams);
 
-    fn on_sent(&mut self, _: Uid) {}
+    fn on_sent(&mut self, _: Uid);
 
     fn known(&self, partition: PartitionId, node: usize) -> KnownWatermarks;
 
@@ -61,14 +57,10 @@ pub trait Judge: Debug {
     fn on_acked(&mut self, open: &OpenCall, uid: Uid, base: u64, now: Instant) -> CheckResult;
 
     /// Whether the log may lack a batch that was acknowledged with `Acks::All`.
-    fn may_lose_acked(&self, _: PartitionId) -> bool {
-        false
-    }
+    fn may_lose_acked(&self, _: PartitionId) -> bool;
 
     /// Whether a request's target node has led the partition, in one leader epoch, ever since the request was sent.
-    fn has_led(&self, _: &OpenCall, _: PartitionId) -> bool {
-        true
-    }
+    fn has_led(&self, _: &OpenCall, _: PartitionId) -> bool;
 
     /// Whether any client was told that the batch is in the log.
     fn is_in_log(&self, uid: Uid) -> bool;
@@ -83,14 +75,8 @@ pub trait Judge: Debug {
         Ok(())
     }
 
-    /// Returns the lowest high watermark that a node may report for `partition`.
-    /// `known` is the partition state that clients had seen before sending the request.
-    fn least(&self, partition: PartitionId, known: &KnownWatermarks) -> u64;
-
     /// Returns the offset below which clients have asked to delete the partition's records.
-    fn deleted(&self, _: PartitionId) -> u64 {
-        0
-    }
+    fn deleted(&self, _: PartitionId) -> u64;
 
     /// Checks the records that a consumer got. Returns their batches and the offset to read next.
     fn on_read(
@@ -126,46 +112,38 @@ pub trait Judge: Debug {
     fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> CheckResult;
 
     /// Checks that nothing is gone from a partition that one of its replicas knew as committed.
-    fn audit_remains(&self, _: PartitionId, _: &FinalPartitionState<'_>) -> CheckResult {
-        Ok(())
-    }
+    fn audit_remains(&self, _: PartitionId, _: &FinalPartitionState<'_>) -> CheckResult;
 
     fn on_start(&mut self, node: usize, incarnation: u32);
 
-    fn on_mark(&mut self, _node: usize, _: highwater_shards::marks::RareBranch) {}
+    fn on_mark(&mut self, node: usize, _: highwater_shards::marks::RareBranch);
 
     /// Records a node crash.
     ///
     /// `flush_within` is the flush deadline for topics that acknowledge before flushing (`Durability::Replicated`).
     /// Their records must survive if a client learned of them at least that long before the crash.
     /// `None` means that there is no deadline.
-    fn on_crash(&mut self, _: Instant, _flush_within: Option<Duration>) {}
+    fn on_crash(&mut self, _: Instant, flush_within: Option<Duration>);
 
     /// Handles a clean stop of a node, which has flushed everything.
-    fn on_clean_stop(&mut self) {}
+    fn on_clean_stop(&mut self);
 
     fn on_applied(&mut self, node: usize, shard: ShardId, revision: Revision) -> CheckResult;
 
     /// Checks the assignments that a control plane sends to a shard.
-    fn on_assigned(&mut self, _node: usize, _incarnation: u32, _: &[Assignment]) -> CheckResult {
-        Ok(())
-    }
+    fn on_assigned(&mut self, node: usize, incarnation: u32, _: &[Assignment]) -> CheckResult;
 
     /// Checks the current state of a replica. `epoch_of` returns the leader epoch of the replica's record at an offset.
     fn on_look(
         &mut self,
-        _node: usize,
-        _incarnation: u32,
+        node: usize,
+        incarnation: u32,
         _: PartitionId,
         _: &ReplicaOffsets,
-        _epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
-    ) -> CheckResult {
-        Ok(())
-    }
+        epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
+    ) -> CheckResult;
 
-    fn on_committed_assignment(&mut self, _: &CommittedAssignments) -> CheckResult {
-        Ok(())
-    }
+    fn on_committed_assignment(&mut self, _: &CommittedAssignments) -> CheckResult;
 
-    fn count(&self, _: &mut Counts) {}
+    fn count(&self, _: &mut Counts);
 }

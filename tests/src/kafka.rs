@@ -4,187 +4,98 @@
 //! ListOffsets 7 and InitProducerId 0. ListOffsets 7 is the first version that can search for the largest timestamp,
 //! and it has the protocol's "flexible" encoding. Source: the protocol guide of Apache Kafka.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use highwater::kafka::{Kafka, KafkaConfig};
-use highwater::metadata::groups::request::GroupError;
-use highwater::metadata::image::{Image, PartitionState, Topic};
-use highwater::metadata::request::{Refusal, Reply, Request, Why};
 use highwater_shards::ids::{Offset, PartitionId, ProducerEpoch, ProducerId, TopicId};
 use highwater_shards::mail::{Acks, Locate, PartitionError};
 
-use crate::net::node_id;
-use crate::wire::{ScriptedMetadata, WireAnswer, WireCall, WireProtocol, WireReadAnswer, WireResponse};
-
-#[derive(Clone, Debug)]
-pub struct KafkaWire {
-    config: KafkaConfig,
-}
-
-impl KafkaWire {
-    pub fn new(waiting_bytes_max: usize) -> Self {
-        let config = KafkaConfig {
-            node: node_id(0),
-            auto_create_topics: false,
-            waiting_bytes_max,
-            ..KafkaConfig::default()
-        };
-        Self { config }
-    }
-}
+use crate::wire::{WireAnswer, WireCall, WireReadAnswer, WireResponse};
 
 const PRODUCE: (i16, i16) = (0, 7);
 const FETCH: (i16, i16) = (1, 11);
 const LIST_OFFSETS: (i16, i16) = (2, 7);
 const INIT_PRODUCER_ID: (i16, i16) = (22, 0);
 
-impl WireProtocol for KafkaWire {
-    type Front = Kafka;
-
-    fn front(&self) -> Kafka {
-        Kafka::new(self.config.clone())
-    }
-
-    fn view(&self, metadata: &Arc<ScriptedMetadata>) -> Arc<Image> {
-        let mut topics: BTreeMap<TopicId, Vec<PartitionState>> = BTreeMap::new();
-        let mut image = Image::default();
-        image.revision = metadata.revision;
-        for (id, (shard, a)) in &metadata.partitions {
-            image.put_local_shard(*id, *shard);
-            topics.entry(id.topic).or_default().push(PartitionState {
-                leader: a.leader,
-                leader_epoch: a.leader_epoch,
-                partition_epoch: a.partition_epoch,
-                replicas: a.replicas.clone(),
-                isr: a.isr.clone(),
-                ..PartitionState::default()
+/// Encodes a call as one frame, without the length prefix.
+pub fn encode(call: &WireCall, correlation: u32) -> Bytes {
+    let mut out = BytesMut::with_capacity(128);
+    match call {
+        WireCall::Append { partition, acks, timeout, records } => {
+            header(&mut out, PRODUCE, correlation);
+            out.put_i16(-1);
+            out.put_i16(match acks {
+                Acks::None => 0,
+                Acks::Leader => 1,
+                Acks::All => -1,
             });
+            out.put_i32(millis(*timeout));
+            one_partition(&mut out, *partition);
+            out.put_i32(length(records.len()));
+            out.put_slice(records);
         }
-        for (id, partitions) in topics {
-            let partitions = partitions.into_iter().collect();
-            image.put_topic(Topic { id, name: name(id).into(), partitions, config: Arc::default() });
+        WireCall::Read(read) => {
+            header(&mut out, FETCH, correlation);
+            out.put_i32(-1);
+            out.put_i32(millis(read.wait));
+            out.put_u32(read.bytes_min);
+            out.put_i32(i32::MAX);
+            out.put_i8(0);
+            out.put_i32(0);
+            out.put_i32(-1);
+            one_partition(&mut out, read.partition);
+            out.put_i32(-1);
+            out.put_i64(read.offset.wire());
+            out.put_i64(-1);
+            out.put_u32(read.bytes_max);
+            out.put_i32(0);
+            string(&mut out, "");
         }
-        Arc::new(image)
+        WireCall::Locate { partition, at } => {
+            header(&mut out, LIST_OFFSETS, correlation);
+            out.put_u8(0);
+            out.put_i32(-1);
+            out.put_i8(0);
+            out.put_u8(2);
+            let name = name(partition.topic);
+            out.put_u8(u8::try_from(name.len() + 1).expect("names are short"));
+            out.put_slice(name.as_bytes());
+            out.put_u8(2);
+            out.put_u32(partition.index.0);
+            out.put_i32(-1);
+            out.put_i64(match at {
+                Locate::Latest => -1,
+                Locate::Earliest => -2,
+                Locate::LargestTimestamp => -3,
+                Locate::Timestamp(t) => *t,
+            });
+            out.put_slice(&[0, 0, 0]);
+        }
+        WireCall::NewProducer => {
+            header(&mut out, INIT_PRODUCER_ID, correlation);
+            out.put_i16(-1);
+            out.put_i32(60_000);
+        }
     }
+    out.freeze()
+}
 
-    fn answer(&self, request: Request, producer: ProducerId) -> Reply {
-        let refusal = || Refusal::new(Why::InvalidRequest, "the simulated control core has no such thing");
-        match request {
-            Request::NewProducerId => Reply::NewProducerId(Ok((producer, ProducerEpoch(0)))),
-            Request::CreateTopics { topics, .. } => {
-                Reply::CreateTopics(topics.iter().map(|_| Err(refusal())).collect())
-            }
-            Request::DeleteTopics { topics, .. } => {
-                Reply::DeleteTopics(topics.iter().map(|_| Err(refusal())).collect())
-            }
-            Request::CreatePartitions { topics, .. } => {
-                Reply::CreatePartitions(topics.iter().map(|_| Err(refusal())).collect())
-            }
-            Request::AlterConfigs { resources, .. } => {
-                Reply::AlterConfigs(resources.iter().map(|_| Err(refusal())).collect())
-            }
-            Request::ChangeNode { .. } => Reply::ChangeNode(Err(refusal())),
-            Request::Reassign { partitions, .. } => {
-                Reply::Reassign(partitions.iter().map(|_| Err(refusal())).collect())
-            }
-            Request::ElectLeaders { .. } => Reply::ElectLeaders(Err(refusal())),
-            Request::SetFeatureLevel { .. } => Reply::SetFeatureLevel(Err(refusal())),
-            Request::Security(_) | Request::Login(_) => unreachable!("simulated clients do not log in"),
-            Request::AlterQuotas { changes, .. } => Reply::AlterQuotas(vec![Err(refusal()); changes.len()]),
-            Request::Operation(_) => Reply::Operation(Err(refusal())),
-            Request::Transaction(_) | Request::TxnOffsets(_) => {
-                unreachable!("these clients have no transactions")
-            }
-            Request::Balance(_) | Request::HandOver(_) | Request::Mirror(_) => {
-                unreachable!("no session asks for this")
-            }
-            Request::Store(_) | Request::Tier(_) => Reply::Store(Err(refusal())),
-            Request::Queues(changes) => Reply::AlterConfigs(vec![Err(refusal()); changes.len()]),
-            Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),
-        }
+/// Decodes the answer to `call` from one frame, without the length prefix.
+pub fn decode(call: &WireCall, mut frame: Bytes) -> Result<WireResponse, String> {
+    let short = |_| format!("a short answer to {call:?}");
+    let b = &mut frame;
+    let correlation = b.try_get_u32().map_err(short)?;
+    let said = match call {
+        WireCall::Append { .. } => produced(b),
+        WireCall::Read(_) => fetched(b),
+        WireCall::Locate { .. } => located(b),
+        WireCall::NewProducer => new_producer(b),
+    };
+    let said = said.map_err(short)??;
+    if !frame.is_empty() {
+        return Err(format!("{} bytes behind the answer to {call:?}", frame.len()));
     }
-
-    fn encode(&self, call: &WireCall, correlation: u32) -> Bytes {
-        let mut out = BytesMut::with_capacity(128);
-        match call {
-            WireCall::Append { partition, acks, timeout, records } => {
-                header(&mut out, PRODUCE, correlation);
-                out.put_i16(-1);
-                out.put_i16(match acks {
-                    Acks::None => 0,
-                    Acks::Leader => 1,
-                    Acks::All => -1,
-                });
-                out.put_i32(millis(*timeout));
-                one_partition(&mut out, *partition);
-                out.put_i32(length(records.len()));
-                out.put_slice(records);
-            }
-            WireCall::Read(read) => {
-                header(&mut out, FETCH, correlation);
-                out.put_i32(-1);
-                out.put_i32(millis(read.wait));
-                out.put_u32(read.bytes_min);
-                out.put_i32(i32::MAX);
-                out.put_i8(0);
-                out.put_i32(0);
-                out.put_i32(-1);
-                one_partition(&mut out, read.partition);
-                out.put_i32(-1);
-                out.put_i64(read.offset.wire());
-                out.put_i64(-1);
-                out.put_u32(read.bytes_max);
-                out.put_i32(0);
-                string(&mut out, "");
-            }
-            WireCall::Locate { partition, at } => {
-                header(&mut out, LIST_OFFSETS, correlation);
-                out.put_u8(0);
-                out.put_i32(-1);
-                out.put_i8(0);
-                out.put_u8(2);
-                let name = name(partition.topic);
-                out.put_u8(u8::try_from(name.len() + 1).expect("names are short"));
-                out.put_slice(name.as_bytes());
-                out.put_u8(2);
-                out.put_u32(partition.index.0);
-                out.put_i32(-1);
-                out.put_i64(match at {
-                    Locate::Latest => -1,
-                    Locate::Earliest => -2,
-                    Locate::LargestTimestamp => -3,
-                    Locate::Timestamp(t) => *t,
-                });
-                out.put_slice(&[0, 0, 0]);
-            }
-            WireCall::NewProducer => {
-                header(&mut out, INIT_PRODUCER_ID, correlation);
-                out.put_i16(-1);
-                out.put_i32(60_000);
-            }
-        }
-        out.freeze()
-    }
-
-    fn decode(&self, call: &WireCall, mut frame: Bytes) -> Result<WireResponse, String> {
-        let short = |_| format!("a short answer to {call:?}");
-        let b = &mut frame;
-        let correlation = b.try_get_u32().map_err(short)?;
-        let said = match call {
-            WireCall::Append { .. } => produced(b),
-            WireCall::Read(_) => fetched(b),
-            WireCall::Locate { .. } => located(b),
-            WireCall::NewProducer => new_producer(b),
-        };
-        let said = said.map_err(short)??;
-        if !frame.is_empty() {
-            return Err(format!("{} bytes behind the answer to {call:?}", frame.len()));
-        }
-        Ok(WireResponse { correlation, revision: None, said })
-    }
+    Ok(WireResponse { correlation, revision: None, said })
 }
 
 /// A decoded answer. The outer error means that the frame is too short, the inner one that its content is unexpected.
@@ -290,7 +201,7 @@ fn refused(code: i16) -> Result<Option<PartitionError>, String> {
 }
 
 fn name(topic: TopicId) -> String {
-    format!("topic-{}", topic.0)
+    format!("t{}", topic.0)
 }
 
 fn header(out: &mut BytesMut, (key, version): (i16, i16), correlation: u32) {

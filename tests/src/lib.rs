@@ -5,17 +5,17 @@
 //!
 //! Nodes and their environment:
 //!
-//! - [`world`] simulates nodes with their shards, clients and faults. A run has one node or a [`cluster`].
+//! - [`world`] simulates nodes with their shards, clients and faults. Each run is a [`cluster`], perhaps of one node.
 //! - [`config`] sets the sizes, speeds and faults of a run.
 //! - [`disk`], [`conn`], [`links`] and [`net`] simulate disks, connections and the network.
-//! - [`node`] builds the shards of a node.
-//! - [`plane`] is the interface to a control plane. [`control`] is a scripted implementation for single-node runs.
+//! - [`node`] configures the shards of a node.
+//! - [`plane`] is the interface to a control plane.
 //!
 //! Clients:
 //!
 //! - [`client`], [`producer`], [`consumer`] and [`auditor`] generate the workload.
-//! - [`wire`] is the interface to a client protocol. [`kafka`] implements Kafka's protocol, and [`front`] implements a
-//!   simpler test protocol.
+//! - [`wire`] is the interface to a client protocol. [`front`] implements a simple test protocol, and [`kafka`] the
+//!   client side of Kafka's.
 //! - [`records`] is a codec for record batches that shares no code with the codec under test.
 //!
 //! Checks:
@@ -42,7 +42,6 @@ pub mod cluster;
 pub mod config;
 pub mod conn;
 pub mod consumer;
-pub mod control;
 mod counts;
 pub mod disk;
 pub mod event_queue;

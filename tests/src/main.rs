@@ -31,7 +31,7 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
   --seconds N    and further ones until so many seconds have passed
   --swarm W      on: each seed switches every feature on or off at random; off: all are on
                  (default: on for odd seeds)
-  --node W       sim: real shards behind the simulator's protocol; kafka: behind Kafka's;
+  --node W       sim: a cluster of one node behind the simulator's protocol; kafka: behind Kafka's;
                  log: the log of one shard alone; control: the same as --scenario metadata;
                  raft: the Raft group of the metadata, on openraft and redb; cluster: nodes that
                  replicate, with all their shards and control planes, where the seed's range selects the scenario

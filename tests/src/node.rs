@@ -1,55 +1,17 @@
-//! Builds simulated nodes that run the real shard code. Clients use the Kafka protocol or a minimal test protocol.
+//! Draws the configuration of a simulated node's shards.
 
 use std::time::Duration;
 
-use highwater::kafka::Kafka;
 use highwater_shards::front::Front;
 use highwater_shards::log::journal::JournalConfig;
 use highwater_shards::log::reader::ReaderConfig;
 use highwater_shards::log::storage::StorageConfig;
-use highwater_shards::shard::{ReplicationConfig, Shard, ShardConfig};
+use highwater_shards::shard::{ReplicationConfig, ShardConfig};
 
-use crate::config::{Config, READ_PAUSE_MAX};
-use crate::control::ScriptedControl;
-use crate::front::{SimFront, SimWire};
-use crate::kafka::KafkaWire;
+use crate::config::READ_PAUSE_MAX;
 use crate::net::node_id;
 use crate::rng::Rng;
-use crate::world::{ShardParams, SimNodeBuilder};
-
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ShardBuilder;
-
-impl SimNodeBuilder for ShardBuilder {
-    type Wire = SimWire;
-    type Machine = Shard<SimFront>;
-    type Plane = ScriptedControl;
-
-    fn wire(&self, _: &Config) -> SimWire {
-        SimWire
-    }
-
-    fn build(&mut self, plan: ShardParams<'_, SimFront>) -> Shard<SimFront> {
-        Shard::new(shard_config(&plan), plan.front)
-    }
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-pub struct KafkaBuilder;
-
-impl SimNodeBuilder for KafkaBuilder {
-    type Wire = KafkaWire;
-    type Machine = Shard<Kafka>;
-    type Plane = ScriptedControl;
-
-    fn wire(&self, config: &Config) -> KafkaWire {
-        KafkaWire::new(*Rng::new(config.seed, "kafka config", 0).pick(&[0, 10_000, 1 << 20]))
-    }
-
-    fn build(&mut self, plan: ShardParams<'_, Kafka>) -> Shard<Kafka> {
-        Shard::new(shard_config(&plan), plan.front)
-    }
-}
+use crate::world::ShardParams;
 
 /// Returns the configuration of a shard, with limits so small that
 /// runs reach them. The limits are the same for all shards of a run.

@@ -41,7 +41,6 @@ pub struct PlaneCx<'a, W: WireProtocol, P: Plane<W>> {
     pub now: Instant,
     pub config: &'a Config,
     pub net: &'a SimNet,
-    pub wire: &'a W,
     pub judge: &'a mut P::Judge,
     pub rng: &'a mut Rng,
     /// Messages to shards, each with the index of the node and the id of the shard.
@@ -56,8 +55,7 @@ pub struct PlaneCx<'a, W: WireProtocol, P: Plane<W>> {
 pub trait Plane<W: WireProtocol>: Sized + 'static {
     /// An event that the control planes schedule for themselves. The simulation delivers the event when it is due.
     type Event;
-    /// The invariant checkers for the nodes. Each implementation picks its own checkers, because different control
-    /// planes give clients different guarantees.
+    /// The invariant checkers for the nodes.
     type Judge: Judge;
 
     fn new(config: &Config) -> Self;
@@ -70,35 +68,27 @@ pub trait Plane<W: WireProtocol>: Sized + 'static {
     fn start(&mut self, node: usize, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     /// Returns what the node's database says of its partitions, if they can change shards.
-    fn homes(&self, _: usize) -> Option<ShardPlacements> {
-        None
-    }
+    fn homes(&self, _: usize) -> Option<ShardPlacements>;
 
     /// Ends the control plane of a node that went down.
     fn down(&mut self, node: usize);
 
     /// Empties the database of a node that is down.
-    fn replace_disk(&mut self, _node: usize) {}
+    fn replace_disk(&mut self, node: usize);
 
     /// Returns the host of each shard of a node that starts, or none.
-    fn hosts(&mut self, _node: usize, _: ProcessState) -> Vec<BoxedHost<W::Front>> {
-        Vec::new()
-    }
+    fn hosts(&mut self, node: usize, _: ProcessState) -> Vec<BoxedHost<W::Front>>;
 
     /// Takes a shard's answer to an [`Intervention::Op`].
-    fn on_answer(&mut self, _node: usize, _: ShardId, _: (ConnId, Token), _: Answer) {}
+    fn on_answer(&mut self, node: usize, _: ShardId, _: (ConnId, Token), _: Answer);
 
     /// Takes what a shard does with a connection that [`Intervention::Kafka`] has opened.
-    fn on_kafka_output(&mut self, _: ConnId, _: KafkaOutput) {}
+    fn on_kafka_output(&mut self, _: ConnId, _: KafkaOutput);
 
     /// Whether [`Self::work`] is due, because a shard has left something for another thread.
-    fn has_work(&self) -> bool {
-        false
-    }
+    fn has_work(&self) -> bool;
 
-    fn work(&mut self, _: &mut PlaneCx<'_, W, Self>) -> CheckResult {
-        Ok(())
-    }
+    fn work(&mut self, _: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     fn on_shard_message(
         &mut self,
@@ -114,7 +104,7 @@ pub trait Plane<W: WireProtocol>: Sized + 'static {
     fn inflict(&mut self, control_fault: ControlFault, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     /// Ends the faults that [`Self::inflict`] began.
-    fn heal(&mut self, _: &mut PlaneCx<'_, W, Self>) {}
+    fn heal(&mut self, _: &mut PlaneCx<'_, W, Self>);
 
     /// Stops the node cleanly, if that is possible now.
     fn stop(&mut self, node: usize, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
@@ -131,37 +121,25 @@ pub trait Plane<W: WireProtocol>: Sized + 'static {
     fn partitions(&self, config: &Config) -> impl Iterator<Item = PartitionId>;
 
     /// Returns each partition's committed assignment, which names its leader and replicas.
-    ///
-    /// Returns `None` in a single-node simulation, where clients send every request to that node.
-    fn committed_assignments(&self) -> Option<&CommittedAssignments> {
-        None
-    }
+    fn committed_assignments(&self) -> Option<&CommittedAssignments>;
 
     /// Whether [`Self::partitions`] or [`Self::committed_assignments`] may have changed since the last call.
-    fn take_changed(&mut self) -> bool {
-        true
-    }
+    fn take_changed(&mut self) -> bool;
 
     /// Whether all nodes serve and all replicas are in sync.
-    fn is_whole(&self) -> bool {
-        true
-    }
+    fn is_whole(&self) -> bool;
 
     /// Describes why the nodes have not fully recovered yet, for an error message. Returns `None` if they have.
-    fn why_unrecovered(&self) -> Option<String> {
-        None
-    }
+    fn why_unrecovered(&self) -> Option<String>;
 
     /// Returns the registration epoch of the node's current incarnation, if the node knows it.
-    fn registration(&self, _: usize) -> Option<RegistrationEpoch> {
-        None
-    }
+    fn registration(&self, _: usize) -> Option<RegistrationEpoch>;
 
     /// Transfers the leadership of each listed partition to the node listed with it, if that node is in sync.
-    fn hand_over(&mut self, _: &[(PartitionId, NodeId)], _: &mut PlaneCx<'_, W, Self>) {}
+    fn hand_over(&mut self, _: &[(PartitionId, NodeId)], _: &mut PlaneCx<'_, W, Self>);
 
     /// Begins to move a partition to `replicas`.
-    fn reassign(&mut self, _: PartitionId, _replicas: Vec<NodeId>, _: &mut PlaneCx<'_, W, Self>) {}
+    fn reassign(&mut self, _: PartitionId, replicas: Vec<NodeId>, _: &mut PlaneCx<'_, W, Self>);
 
-    fn count(&self, _: &mut Counts) {}
+    fn count(&self, _: &mut Counts);
 }

@@ -5,7 +5,6 @@ use std::fmt;
 use crate::cluster::scenario::Scenario;
 use crate::cluster::{self, ClusterBuilder};
 use crate::config::Config;
-use crate::node::{KafkaBuilder, ShardBuilder};
 use crate::world::{RunOutcome, SimNodeBuilder, SimWorld};
 
 /// The parameters of one simulation run: the random seed and the settings.
@@ -21,9 +20,9 @@ pub struct RunParams {
 /// The kind of node that is under test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeKind {
-    /// Nodes run the production shard code, and clients use the simulator's minimal test protocol.
+    /// A cluster of one node, whose clients use the simulator's minimal test protocol.
     Sim,
-    /// Nodes run the production shard code, and clients use the Kafka wire protocol.
+    /// A cluster of one node, whose clients use the Kafka wire protocol.
     Kafka,
     /// Several nodes that replicate, with all their shards and control planes.
     Cluster,
@@ -56,16 +55,14 @@ impl RunParams {
                 let drawn = cluster::config::of_seed(self.seed, self.swarm);
                 Config { allows_loss: self.allows_loss || drawn.allows_loss, ..drawn }
             }
-            _ => Config::of_seed(self.seed, self.swarm),
+            node => {
+                Config { speaks_kafka: node == NodeKind::Kafka, ..Config::of_seed(self.seed, self.swarm) }
+            }
         }
     }
 
     pub fn run(self, print: bool) -> RunOutcome {
-        match self.node {
-            NodeKind::Sim => self.run_with(ShardBuilder, print),
-            NodeKind::Kafka => self.run_with(KafkaBuilder, print),
-            NodeKind::Cluster => self.run_with(ClusterBuilder, print),
-        }
+        self.run_with(ClusterBuilder, print)
     }
 
     /// Runs this job's simulation with shards from `builder`, instead of the job's usual shard implementation.

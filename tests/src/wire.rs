@@ -93,12 +93,12 @@ pub struct WireReadAnswer {
     pub records: Bytes,
 }
 
-/// The metadata that the scripted control core has committed.
+/// The metadata as a simulated shard sees it.
 #[derive(Clone, Debug, Default)]
-pub struct ScriptedMetadata {
+pub struct SimView {
     pub revision: Revision,
+    /// The node's partitions of the run's own topics.
     pub partitions: BTreeMap<PartitionId, (ShardId, Assignment)>,
-    /// All of it, in a cluster.
     pub image: Arc<Image>,
 }
 
@@ -106,19 +106,6 @@ pub struct ScriptedMetadata {
 /// The client side encodes requests and decodes responses.
 pub trait WireProtocol: 'static {
     type Front: Front;
-
-    fn front(&self) -> Self::Front;
-
-    fn view(&self, metadata: &Arc<ScriptedMetadata>) -> <Self::Front as Front>::View;
-
-    /// Builds the control core's reply to a request that a shard made on behalf of a client connection.
-    ///
-    /// The caller passes an unused id in `producer`, in case the request asks for a new producer id.
-    fn answer(
-        &self,
-        request: <Self::Front as Front>::Request,
-        producer: ProducerId,
-    ) -> <Self::Front as Front>::Reply;
 
     /// Encodes a call as one frame, without the length prefix.
     fn encode(&self, call: &WireCall, correlation: u32) -> Bytes;

@@ -56,6 +56,11 @@ impl ShardViewChecker {
         Ok(())
     }
 
+    /// Returns the latest revision that the shard was told.
+    pub fn revision(&self, shard: ShardId) -> Revision {
+        self.shards.get(&shard).map(|known| known.revision).unwrap_or_default()
+    }
+
     /// Describes how the shards differ from the node's `image`, if they do. Does not follow handoffs.
     pub fn why_outdated(&self, node: NodeId, image: &Image) -> Option<String> {
         for (&shard, known) in &self.shards {

@@ -27,28 +27,24 @@ struct Freeze {
 }
 
 impl VisibilityChecker {
-    pub fn add(&mut self, partition: PartitionId) {
-        self.freezes.insert(partition, Freeze::default());
-    }
-
-    /// Records that the partition's high watermark is frozen. Call this after the shard has applied an ISR or a minimum
-    /// ISR size that this node alone cannot satisfy.
+    /// Records that the partition's high watermark is frozen. Call this when the leader gets an ISR that is below its
+    /// minimum size.
     pub fn begin_freeze(&mut self, partition: PartitionId) {
-        let f = self.freezes.get_mut(&partition).expect("partitions are added when they are made");
+        let f = self.freezes.entry(partition).or_default();
         f.count += u32::from(!f.on);
         f.on = true;
     }
 
-    /// Records that the partition's high watermark is no longer frozen. Call this before the shard gets the assignment
-    /// that unfreezes it.
+    /// Records that the partition's high watermark may advance. Call this before a shard gets the assignment that
+    /// unfreezes it.
     pub fn end_freeze(&mut self, partition: PartitionId) {
-        self.freezes.get_mut(&partition).expect("partitions are added when they are made").on = false;
+        self.freezes.entry(partition).and_modify(|f| f.on = false);
     }
 
     /// Returns the id of the partition's current freeze, a period in which the high watermark cannot advance. Returns
     /// `None` if the high watermark can advance.
     pub fn freeze(&self, partition: PartitionId) -> Option<u32> {
-        let f = self.freezes[&partition];
+        let f = self.freezes.get(&partition)?;
         f.on.then_some(f.count)
     }
 

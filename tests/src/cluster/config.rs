@@ -169,6 +169,8 @@ pub fn with(seed: u64, features: Features) -> Config {
         groups,
         transactions,
         careless_aborts: is_swarm && Rng::new(seed, "careless aborts", 0).flip(),
+        is_single_node: false,
+        speaks_kafka: false,
         administers: false,
         file_bytes: file_kib * 1024,
         batch_bytes_max: u32::try_from(file_kib * 1024 / 4).expect("small"),

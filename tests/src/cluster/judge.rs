@@ -2,6 +2,7 @@
 //! replicas hold. Each invariant has a checker in [`crate::checkers`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, Revision, ShardId};
 use highwater_shards::mail::Assignment;
@@ -18,8 +19,10 @@ use crate::checkers::flushed::FlushedChecker;
 use crate::checkers::leaders::LeaderChecker;
 use crate::checkers::maximal_isr::MaximalIsrChecker;
 use crate::checkers::revisions::RevisionChecker;
+use crate::checkers::single_node::SingleNodeCheckers;
 use crate::checkers::survivors::{FinalPartitionState, SurvivorChecker};
 use crate::checkers::truncation::{ObservedReplica, TruncationChecker};
+use crate::checkers::visible::VisibilityChecker;
 use crate::checkers::watermarks::ClusterWatermarkChecker;
 use crate::checkers::{CheckResult, Violation, check_read, order};
 use crate::client::OpenCall;
@@ -27,7 +30,7 @@ use crate::config::Config;
 use crate::judge::{Judge, KnownWatermarks};
 use crate::plane::CommittedAssignments;
 use crate::records::{ServedBatch, Uid};
-use crate::sent_batches::SentBatches;
+use crate::sent_batches::{NewBatchParams, SentBatches};
 use crate::wire::{ReadCall, WireReadAnswer};
 use crate::world::Counts;
 
@@ -36,6 +39,10 @@ pub struct ClusterCheckers {
     sent_batches: SentBatches,
     /// Checks that the metadata revision in the responses on a client connection never decreases.
     revisions: RevisionChecker,
+    /// If set, judges what clients hear in place of `committed` and `watermarks`.
+    single_node: Option<SingleNodeCheckers>,
+    /// `None` if an operator changes the minimum ISR sizes, which assignments do not show.
+    visible: Option<VisibilityChecker>,
     pub(super) committed: CommittedChecker,
     pub(super) deletions: DeletionChecker,
     /// The node whose disks may lose anything. It must have all committed records only when it leads.
@@ -116,8 +123,13 @@ impl ClusterCheckers {
 }
 
 impl Judge for ClusterCheckers {
-    fn new(print: bool) -> Self {
-        Self { commentary: print.then(Vec::new), ..Self::default() }
+    fn new(config: &Config, print: bool) -> Self {
+        Self {
+            single_node: config.is_single_node.then(SingleNodeCheckers::default),
+            visible: (!config.quorum).then(VisibilityChecker::default),
+            commentary: print.then(Vec::new),
+            ..Self::default()
+        }
     }
 
     fn sent_batches(&mut self) -> &mut SentBatches {
@@ -132,15 +144,34 @@ impl Judge for ClusterCheckers {
         &mut self.revisions
     }
 
+    fn on_wanted(&self, wanted: &mut NewBatchParams) {
+        wanted.frozen = self.visible.as_ref().and_then(|visible| visible.freeze(wanted.partition));
+        if let Some(single) = &self.single_node {
+            wanted.boot = single.boot;
+        }
+    }
+
+    fn on_sent(&mut self, uid: Uid) {
+        if let Some(single) = &self.single_node {
+            self.sent_batches.of_mut(uid).last_boot = single.boot;
+        }
+    }
+
     fn known(&self, partition: PartitionId, node: usize) -> KnownWatermarks {
+        if let Some(single) = &self.single_node {
+            return KnownWatermarks { least: single.high_watermark.floor(partition), led: None };
+        }
         let node = node_id(node);
         let led = self.watermarks.led(partition, node).filter(|&epoch| epoch == self.latest_epoch(partition));
-        KnownWatermarks { least: self.watermarks.floor(partition, node), led, ..KnownWatermarks::default() }
+        KnownWatermarks { least: self.watermarks.floor(partition, node), led }
     }
 
     /// Records an acknowledged batch as committed.
     /// An acknowledgement of `acks=1` counts only in a run without faults, and says nothing about the high watermark.
-    fn on_acked(&mut self, open: &OpenCall, uid: Uid, base: u64, _: Instant) -> CheckResult {
+    fn on_acked(&mut self, open: &OpenCall, uid: Uid, base: u64, now: Instant) -> CheckResult {
+        if let Some(single) = &mut self.single_node {
+            return single.on_acked(&mut self.sent_batches, open, uid, base, now);
+        }
         if !open.is_for_all() && !self.is_calm {
             return Ok(());
         }
@@ -153,16 +184,16 @@ impl Judge for ClusterCheckers {
         Ok(())
     }
 
+    fn may_lose_acked(&self, partition: PartitionId) -> bool {
+        self.single_node.as_ref().is_some_and(|single| !single.acked.is_fsync(partition))
+    }
+
     fn has_led(&self, open: &OpenCall, partition: PartitionId) -> bool {
-        open.known.led == Some(self.latest_epoch(partition))
+        self.single_node.is_some() || open.known.led == Some(self.latest_epoch(partition))
     }
 
     fn is_in_log(&self, uid: Uid) -> bool {
-        self.committed.is_known(uid)
-    }
-
-    fn least(&self, _: PartitionId, known: &KnownWatermarks) -> u64 {
-        known.least
+        self.committed.is_known(uid) || self.sent_batches.of(uid).base.is_some()
     }
 
     fn deleted(&self, partition: PartitionId) -> u64 {
@@ -174,11 +205,22 @@ impl Judge for ClusterCheckers {
         open: &OpenCall,
         read: &ReadCall,
         said: &WireReadAnswer,
-        _: Instant,
-        _: &Config,
+        now: Instant,
+        config: &Config,
     ) -> Result<(Vec<ServedBatch>, u64), Violation> {
         let partition = read.partition;
         let (batches, next) = check_read(&self.sent_batches, read, said)?;
+        if let Some(visible) = &self.visible {
+            batches.iter().try_for_each(|batch| visible.check(&self.sent_batches, partition, batch))?;
+        }
+        if let Some(single) = &mut self.single_node {
+            single.on_latest(open, partition, said.high_watermark.0, now)?;
+            batches
+                .iter()
+                .try_for_each(|batch| single.on_served(&mut self.sent_batches, open, batch, now))?;
+            single.check_awake(&self.sent_batches, open, read, said.records.len(), now, config)?;
+            return Ok((batches, next));
+        }
         for batch in &batches {
             self.committed.learn(&committed::ReportedCommit {
                 partition,
@@ -195,23 +237,38 @@ impl Judge for ClusterCheckers {
         Ok((batches, next))
     }
 
-    fn on_latest(&mut self, open: &OpenCall, partition: PartitionId, offset: u64, _: Instant) -> CheckResult {
+    fn on_latest(
+        &mut self,
+        open: &OpenCall,
+        partition: PartitionId,
+        offset: u64,
+        now: Instant,
+    ) -> CheckResult {
+        if let Some(single) = &mut self.single_node {
+            return single.on_latest(open, partition, offset, now);
+        }
         self.watermarks.on_latest(partition, self.latest_epoch(partition), offset, open.known.least)
     }
 
     fn on_largest(
         &mut self,
-        _: &OpenCall,
+        open: &OpenCall,
         partition: PartitionId,
         offset: Offset,
-        _: Instant,
+        now: Instant,
     ) -> CheckResult {
+        if let Some(single) = &mut self.single_node {
+            return single.on_largest(open, partition, offset, now);
+        }
         self.watermarks.heard(partition, self.latest_epoch(partition), offset.0 + 1);
         Ok(())
     }
 
     fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> CheckResult {
-        self.committed.audit(partition, node_id(node), log, self.deleted(partition)..end)?;
+        match &self.single_node {
+            Some(single) => single.acked.audit(partition, log, end, single.boot)?,
+            None => self.committed.audit(partition, node_id(node), log, self.deleted(partition)..end)?,
+        }
         order::audit(&self.sent_batches, partition, log)
     }
 
@@ -225,11 +282,20 @@ impl Judge for ClusterCheckers {
         }
     }
 
-    fn on_start(&mut self, node: usize, _: u32) {
+    fn on_start(&mut self, node: usize, incarnation: u32) {
+        self.single_node.iter_mut().for_each(|single| single.on_start(incarnation));
         if self.applied.len() <= node {
             self.applied.resize_with(node + 1, RevisionChecker::default);
         }
         self.applied[node].boot();
+    }
+
+    fn on_crash(&mut self, now: Instant, flush_within: Option<Duration>) {
+        self.single_node.iter_mut().for_each(|single| single.on_crash(now, flush_within));
+    }
+
+    fn on_clean_stop(&mut self) {
+        self.single_node.iter_mut().for_each(SingleNodeCheckers::on_clean_stop);
     }
 
     fn on_applied(&mut self, node: usize, shard: ShardId, revision: Revision) -> CheckResult {
@@ -241,6 +307,11 @@ impl Judge for ClusterCheckers {
         let node = node_id(node);
         for a in assign.iter().filter(|a| a.leader == Some(node)) {
             self.leaders.on_leader(a.partition, a.leader_epoch, node, incarnation)?;
+            let latest = self.committed_assignments.get(&a.partition).map(|latest| latest.partition_epoch);
+            let is_short = a.isr.len() < a.replicas.len().min(a.config.isr_min as usize);
+            if is_short && latest == Some(a.partition_epoch) {
+                self.visible.iter_mut().for_each(|visible| visible.begin_freeze(a.partition));
+            }
         }
         Ok(())
     }
@@ -329,6 +400,10 @@ impl Judge for ClusterCheckers {
             let known = self.committed_assignments.get(id);
             if known.is_some_and(|k| k.partition_epoch == now.partition_epoch) {
                 continue;
+            }
+            self.visible.iter_mut().for_each(|visible| visible.end_freeze(*id));
+            if let (None, Some(single)) = (known, &mut self.single_node) {
+                single.add_partition(*id, now.config.durability);
             }
             for &gone in known.iter().flat_map(|k| &k.replicas).filter(|n| !now.replicas.contains(n)) {
                 self.truncations.on_left(*id, gone);

@@ -47,8 +47,8 @@ impl SimNodeBuilder for ClusterBuilder {
     type Machine = Shard<SimFront>;
     type Plane = controls::ControlPlanes;
 
-    fn wire(&self, _: &config::Config) -> SimWire {
-        SimWire
+    fn wire(&self, config: &config::Config) -> SimWire {
+        SimWire { speaks_kafka: config.speaks_kafka }
     }
 
     fn build(&mut self, plan: ShardParams<'_, SimFront>) -> Shard<SimFront> {
@@ -57,13 +57,19 @@ impl SimNodeBuilder for ClusterBuilder {
         config.storage.owned =
             OwnedPartitions::Listed(Arc::new(own.map(|(&partition, _)| partition).collect()));
         let shards = plan.config.shards[plan.node];
-        let kafka = plan.config.apps.handles.then(|| {
-            let node = node_id(plan.node);
-            Box::new(Kafka::new(KafkaConfig { node, auto_create_topics: false, ..KafkaConfig::default() }))
+        let speaks_kafka = plan.config.speaks_kafka;
+        let kafka = (plan.config.apps.handles || speaks_kafka).then(|| {
+            let mut kafka =
+                KafkaConfig { node: node_id(plan.node), auto_create_topics: false, ..KafkaConfig::default() };
+            if speaks_kafka {
+                kafka.waiting_bytes_max =
+                    *Rng::new(plan.config.seed, "kafka config", 0).pick(&[0, 10_000, 1 << 20]);
+            }
+            Box::new(Kafka::new(kafka))
         });
         let make = |config: ShardConfig| {
             let budgets = plan.budgets.get_or_insert_with(|| Budgets::new(shards, config.storage.clone()));
-            Shard::new(config, SimFront { kafka })
+            Shard::new(config, SimFront { kafka, speaks_kafka })
                 .with_host(plan.host)
                 .with_copies(|view, partition| view.image.mirrors.role(partition))
                 .with_histories(Histories {

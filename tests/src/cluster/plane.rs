@@ -12,7 +12,7 @@ use super::config::Config;
 use super::controls::ControlPlanes;
 use crate::front::SimWire;
 use crate::plane;
-use crate::wire::ScriptedMetadata;
+use crate::wire::SimView;
 
 pub type ToShard = plane::ToShard<SimWire>;
 pub type FromShard = plane::FromShard<SimWire>;
@@ -42,16 +42,12 @@ pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Ass
     })
 }
 
-fn simplified(view: &Arc<Image>, config: &Config) -> Arc<ScriptedMetadata> {
+fn simplified(view: &Arc<Image>, config: &Config) -> Arc<SimView> {
     let local = view.local_shards();
     let partitions = local.filter_map(|(id, shard)| {
         Some((id, (shard, config.topic(id).and_then(|_| assignment(view, id, config))?)))
     });
-    Arc::new(ScriptedMetadata {
-        revision: view.revision,
-        partitions: partitions.collect(),
-        image: Arc::clone(view),
-    })
+    Arc::new(SimView { revision: view.revision, partitions: partitions.collect(), image: Arc::clone(view) })
 }
 
 /// Converts a control plane message for delivery to a simulated shard.

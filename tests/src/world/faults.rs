@@ -63,10 +63,10 @@ pub enum ControlFault {
     Commit,
     /// A topic is created or deleted.
     Topics,
+    /// The only node is fenced and unfenced by one entry, so it leads in new epochs.
     BumpEpoch,
+    /// The only node is fenced while it runs.
     LoseLeader,
-    RaiseIsrMin,
-    WidenIsr,
     /// Old metadata arrives again.
     StaleDelta,
 }
@@ -125,8 +125,6 @@ fn kinds(config: &Config) -> Vec<SimFaultKind> {
         (f.topics, SimFaultKind::Metadata(ControlFault::Topics)),
         (f.epochs, SimFaultKind::Metadata(ControlFault::BumpEpoch)),
         (f.leaderless, SimFaultKind::Metadata(ControlFault::LoseLeader)),
-        (f.isr_min, SimFaultKind::Metadata(ControlFault::RaiseIsrMin)),
-        (f.isr_wide, SimFaultKind::Metadata(ControlFault::WidenIsr)),
         (f.stale_deltas, SimFaultKind::Metadata(ControlFault::StaleDelta)),
     ];
     let damage = [

@@ -89,7 +89,6 @@ pub struct ShardParams<'a, F: Front> {
     pub shard: ShardId,
     /// Seed for the shard's own randomness.
     pub seed: u64,
-    pub front: F,
     pub host: Option<BoxedHost<F>>,
     pub homes: Arc<ShardPlacements>,
     /// What the node's shards share, once the first has made it.
@@ -227,7 +226,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     pub fn new(config: Config, builder: B, print: bool) -> Self {
         let seed = config.seed;
         let rngs = |purpose| Rng::new(seed, purpose, 0);
-        let mut judge = JudgeOf::<B>::new(print);
+        let mut judge = JudgeOf::<B>::new(&config, print);
         judge.sent_batches().date_ms = crate::clocks::date_ms(seed);
         let mut world = Self {
             wire: builder.wire(&config),
@@ -455,7 +454,6 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             now: self.now,
             config: &self.config,
             net: &self.net,
-            wire: &self.wire,
             judge: &mut self.judge,
             rng: &mut self.rngs.plane,
             out: &mut self.to_shards,

@@ -27,7 +27,6 @@ use crate::net::{index_of, node_id};
 use crate::plane::{FromShard, KafkaOutput, Plane};
 use crate::rng::Rng;
 use crate::turn::{self, TurnInput};
-use crate::wire::WireProtocol;
 
 /// A simulated core, with the shard that runs on it and the shard's disk.
 pub(super) struct SimCore<B: SimNodeBuilder> {
@@ -411,13 +410,12 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let homes = Arc::new(homes.unwrap_or_default());
         let mut hosts = self.plane.hosts(node, *self.net.node(node)).into_iter();
         for shard in self.shards(node) {
-            let (seed, front, homes) = (self.rngs.machine.draw(), self.wire.front(), Arc::clone(&homes));
+            let (seed, homes) = (self.rngs.machine.draw(), Arc::clone(&homes));
             let plan = ShardParams {
                 config: &self.config,
                 node,
                 shard,
                 seed,
-                front,
                 host: hosts.next(),
                 homes,
                 budgets: &mut budgets,

@@ -26,7 +26,7 @@ use super::{Workloads, services};
 use crate::clocks;
 use crate::front::SimFront;
 use crate::net::{ProcessState, index_of, node_id};
-use crate::wire::ScriptedMetadata;
+use crate::wire::SimView;
 use crate::world::Intervention;
 
 /// What the hosts of a node share during one of its incarnations.
@@ -258,10 +258,10 @@ impl HostDriver for SimDriver {
 
 struct WatchedHost(ShardHost, Rc<HostNode>);
 
-impl Host<Arc<ScriptedMetadata>, Request, Reply> for WatchedHost {
+impl Host<Arc<SimView>, Request, Reply> for WatchedHost {
     fn handle(
         &mut self,
-        shard: &HostContext<'_, Arc<ScriptedMetadata>>,
+        shard: &HostContext<'_, Arc<SimView>>,
         input: HostInput<Reply>,
         outputs: &mut VecDeque<HostOutput<Request>>,
     ) {

@@ -16,6 +16,7 @@ mod members;
 mod operator;
 pub mod oracle;
 mod plot;
+mod single_node;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,8 +28,10 @@ use highwater::metadata::image::{FeatureLevel, Incarnation, PartitionState};
 use highwater::metadata::request::{Reply, Request};
 use highwater_shards::handoff::{HandoffReport, ShardPlacements};
 use highwater_shards::host::GuestId;
-use highwater_shards::ids::{ConnId, NodeId, PartitionId, PartitionIndex, RegistrationEpoch, ShardId};
-use highwater_shards::mail::{Answer, Assignment, FromControl, Op, ToControl, Token};
+use highwater_shards::ids::{
+    ConnId, NodeId, PartitionId, PartitionIndex, RegistrationEpoch, ShardId, TopicId,
+};
+use highwater_shards::mail::{Answer, Assignment, Durability, FromControl, Op, ToControl, Token};
 use highwater_shards::marks;
 use highwater_shards::shard::BoxedHost;
 use highwater_shards::time::Instant;
@@ -67,6 +70,8 @@ pub struct ControlPlanes {
     oracle: MetadataLogOracle,
     members: Vec<PlaneNode>,
     committed_assignments: CommittedAssignments,
+    /// The latest of the run's own topics that was created.
+    topic_last: TopicId,
     has_changed: bool,
     is_healing: bool,
     /// Whether the cluster has recovered from all faults, and only the consumer groups have yet to settle.
@@ -308,10 +313,12 @@ impl ControlPlanes {
         if let Some(apps) = &self.apps {
             apps.on_committed(cx.now, image);
         }
-        let assigned = self.committed_assignments.len();
-        self.committed_assignments.retain(|id, _| image.topic_by_id(id.topic).is_some());
-        // Producers do not use the topics that applications delete.
-        self.has_changed |= self.apps.is_none() && self.committed_assignments.len() < assigned;
+        if self.apps.is_some() || self.admin.is_some() || cx.config.features.topics {
+            let assigned = self.committed_assignments.len();
+            self.committed_assignments.retain(|id, _| image.topic_by_id(id.topic).is_some());
+            // Producers do not use the topics that applications delete.
+            self.has_changed |= self.apps.is_none() && self.committed_assignments.len() < assigned;
+        }
         for (node, member) in self.members.iter_mut().enumerate() {
             if std::mem::take(&mut member.host.awaits_entry) {
                 let at = cx.now + cx.rng.between(Duration::ZERO, Duration::from_millis(4));
@@ -546,6 +553,7 @@ impl Plane<SimWire> for ControlPlanes {
             oracle: MetadataLogOracle::new(),
             members: (0..config.nodes).map(PlaneNode::new).collect(),
             committed_assignments: CommittedAssignments::new(),
+            topic_last: TopicId::default(),
             has_changed: false,
             is_healing: false,
             is_idle: false,
@@ -579,8 +587,11 @@ impl Plane<SimWire> for ControlPlanes {
             cx.later.push((cx.now + cx.config.fault_free_start, SimClusterEvent::Administer));
         }
         self.groups.begin(cx.config, cx);
-        cx.judge.allows_loss = cx.config.allows_loss;
-        cx.judge.has_sound_disks = cx.config.users.is_some();
+        // A single node has no other copy of what it has acknowledged from memory.
+        let is_volatile = cx.config.topics.iter().any(|topic| topic.durability == Durability::Replicated);
+        cx.judge.allows_loss =
+            cx.config.allows_loss || (cx.config.is_single_node && (is_volatile || cx.config.rot));
+        cx.judge.has_sound_disks = cx.config.users.is_some() || (cx.config.is_single_node && !cx.config.rot);
         cx.judge.is_calm = cx.config.users.as_ref().is_some_and(|users| users.is_calm);
         if let Some(DamageScope::OneNode(victim)) = cx.config.damage {
             cx.judge.victim = Some(node_id(victim));
@@ -801,16 +812,15 @@ impl Plane<SimWire> for ControlPlanes {
 
     fn inflict(&mut self, control_fault: ControlFault, cx: &mut ClusterCx<'_>) -> CheckResult {
         match control_fault {
-            ControlFault::Operate => {
-                self.operate(cx);
-                Ok(())
-            }
-            ControlFault::Commit => {
-                self.change_commit(cx);
-                Ok(())
-            }
-            _ => self.disturb(cx),
+            ControlFault::Disturb => return self.disturb(cx),
+            ControlFault::Operate => self.operate(cx),
+            ControlFault::Commit => self.change_commit(cx),
+            ControlFault::Topics => self.create_or_delete(cx),
+            ControlFault::BumpEpoch => self.fence(true, cx),
+            ControlFault::LoseLeader => self.fence(false, cx),
+            ControlFault::StaleDelta => self.repeat_old_delta(cx),
         }
+        Ok(())
     }
 
     /// Stops the node cleanly: its leaderships move to other nodes, then its shards stop.

@@ -60,27 +60,13 @@ impl ControlPlanes {
         }
         // In a users' cluster, the product makes the internal topics.
         let left_out = if users.is_some() && cx.config.transactions { 2 } else { 0 };
-        for (at, made) in (1..).zip(&cx.config.topics[..cx.config.topics.len() - left_out]) {
+        for at in (1..).take(cx.config.topics.len() - left_out) {
             let name = match cx.config.topics.len() as u128 - at {
                 0 if has_offsets => OFFSETS_TOPIC.to_owned(),
                 1 if cx.config.transactions => TRANSACTIONS_TOPIC.to_owned(),
                 _ => format!("t{at}"),
             };
-            let replicas = (0..made.partitions).map(|_| {
-                let first = cx.rng.index(nodes.len());
-                (0..made.replicas).map(|n| nodes[(first + n) % nodes.len()]).collect()
-            });
-            let mut config = vec![
-                ("min.insync.replicas".to_owned(), made.isr_min.to_string()),
-                ("max.message.bytes".to_owned(), cx.config.batch_bytes_max.to_string()),
-            ];
-            if users.is_none() || TopicId(at) != INHERITING {
-                config.push(("highwater.durability".to_owned(), word(made.durability).to_owned()));
-            }
-            let topic =
-                CreateTopic { id: TopicId(at), name, replicas: replicas.collect(), config, automatic: false };
-            let entry = Entry { commands: vec![Command::CreateTopics(vec![topic])] };
-            self.append(entry, None, cx);
+            self.create_topic(TopicId(at), name, &nodes, cx);
         }
         if cx.config.transactions && users.is_none() {
             self.transactions.begin(cx);
@@ -88,6 +74,33 @@ impl ControlPlanes {
         if let Some(apps) = &self.apps {
             apps.begin();
         }
+    }
+
+    /// Creates a topic with the settings that the run's configuration has for its id.
+    pub(super) fn create_topic(
+        &mut self,
+        id: TopicId,
+        name: String,
+        nodes: &[NodeId],
+        cx: &mut ClusterCx<'_>,
+    ) {
+        let made =
+            *cx.config.topic(PartitionId { topic: id, ..PartitionId::default() }).expect("it is the run's");
+        self.topic_last = id;
+        let replicas = (0..made.partitions).map(|_| {
+            let first = cx.rng.index(nodes.len());
+            (0..made.replicas).map(|n| nodes[(first + n) % nodes.len()]).collect()
+        });
+        let mut config = vec![
+            ("min.insync.replicas".to_owned(), made.isr_min.to_string()),
+            ("max.message.bytes".to_owned(), cx.config.batch_bytes_max.to_string()),
+        ];
+        if cx.config.users.is_none() || id != INHERITING {
+            config.push(("highwater.durability".to_owned(), word(made.durability).to_owned()));
+        }
+        let topic = CreateTopic { id, name, replicas: replicas.collect(), config, automatic: false };
+        let entry = Entry { commands: vec![Command::CreateTopics(vec![topic])] };
+        self.append(entry, None, cx);
     }
 
     /// Does what an operator might do to a random partition: moves
