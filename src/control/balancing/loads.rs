@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use highwater_metadata::image::Image;
-use highwater_shards::ids::{LeaderEpoch, Map, NodeId, PartitionId, TopicId};
+use highwater_shards::ids::{LeaderEpoch, Map, NodeId, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +37,10 @@ pub struct ClusterLoads {
     pub(super) disks: BTreeMap<NodeId, (u64, u64)>,
     pub(super) disk_percent_max: u32,
     pub(super) damaged: BTreeSet<PartitionId>,
+    /// The partitions whose elected leader does not serve them, for example because it waits to compare its log with
+    /// replicas that are down. It sends no copy. Only the controller knows them.
+    #[serde(skip)]
+    pub(super) unserved: BTreeSet<PartitionId>,
     pub(super) knows_traffic: bool,
     /// The nodes that are up and have not reported.
     pub missing: Vec<NodeId>,
@@ -63,6 +67,8 @@ pub(super) struct LoadMeter {
     since: Option<Instant>,
     /// How many partitions each topic had then. These are not new, however late their leaders first report.
     old: Map<TopicId, usize>,
+    /// The partitions that their leaders' reports lack: in which leader epoch, and since when.
+    omitted: Map<PartitionId, (LeaderEpoch, Instant)>,
 }
 
 #[derive(Debug)]
@@ -120,6 +126,34 @@ impl LoadMeter {
                         (latest - load.bytes_per_second) * passed.div_duration_f64(counter.span);
                 }
                 (counter.leader_epoch, counter.at, counter.written) = (leader_epoch, now, written);
+            }
+        }
+        self.find_unserved(now, image, config.interval, reports);
+    }
+
+    /// One report may lack a partition because of an election or a handoff between shards, so it takes a whole interval.
+    fn find_unserved(
+        &mut self,
+        now: Instant,
+        image: &Image,
+        interval: Duration,
+        reports: &BTreeMap<NodeId, LoadReport>,
+    ) {
+        let before = std::mem::take(&mut self.omitted);
+        self.loads.unserved.clear();
+        for topic in image.topics() {
+            for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
+                let id = topic.partition_id(index);
+                let has_answered = state.leader.is_some_and(|leader| reports.contains_key(&leader));
+                if !has_answered || self.counters.get(&id).is_some_and(|counter| counter.at == now) {
+                    continue;
+                }
+                let known = before.get(&id).filter(|(epoch, _)| *epoch == state.leader_epoch);
+                let since = known.map_or(now, |(_, since)| *since);
+                self.omitted.insert(id, (state.leader_epoch, since));
+                if since + interval <= now {
+                    self.loads.unserved.insert(id);
+                }
             }
         }
     }

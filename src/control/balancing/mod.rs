@@ -352,21 +352,14 @@ impl NodeBalancer {
     /// Takes the moves off the plan for which their nodes have room now, and drops those that are out of date.
     fn take_next_moves(&mut self, image: &Image) -> Vec<PlannedMove> {
         let mut busy: LiteMap<MoveSide, u32> = LiteMap::new();
-        for end in own_moves(image).flat_map(|(.., state)| ends(state, state.adding.iter().copied())) {
+        // A move whose leader does not serve copies nothing, and may stay so until dead nodes return.
+        let copying = own_moves(image).filter(|(id, ..)| !self.meter.loads.unserved.contains(id));
+        for end in copying.flat_map(|(.., state)| ends(state, state.adding.iter().copied())) {
             *busy.entry(end).or_default() += 1;
         }
         let (mut next, mut waiting) = (Vec::new(), Vec::new());
         for planned in self.queue.drain(..self.queue.len().min(LOOKAHEAD_MAX)) {
-            let is_ready = |state: &&PartitionState| match planned.reason {
-                _ if state.replicas != planned.from
-                    || self.meter.loads.damaged.contains(&planned.partition) =>
-                {
-                    false
-                }
-                MoveReason::Dead(_) => state.leader.is_some() && !state.is_reassigned(),
-                _ => is_whole(state) && image.succession(planned.partition).is_none(),
-            };
-            let Some(state) = image.partition(planned.partition).filter(is_ready) else { continue };
+            let Some(state) = state_if_ready(&planned, image, &self.meter.loads) else { continue };
             assert_eq!(planned.to.len(), planned.from.len(), "the balancer keeps the replication factor");
             if ends(state, planned.adding())
                 .all(|end| busy.get(&end).is_none_or(|moves| *moves < self.config.moves_max))
@@ -380,6 +373,22 @@ impl NodeBalancer {
         waiting.into_iter().rev().for_each(|planned| self.queue.push_front(planned));
         next
     }
+}
+
+/// Returns the state of the move's partition, if that is as the plan expects and allows the move.
+fn state_if_ready<'a>(
+    planned: &PlannedMove,
+    image: &'a Image,
+    loads: &ClusterLoads,
+) -> Option<&'a PartitionState> {
+    let id = planned.partition;
+    let state = image.partition(id).filter(|state| state.replicas == planned.from)?;
+    let is_ready = match planned.reason {
+        _ if loads.damaged.contains(&id) || loads.unserved.contains(&id) => false,
+        MoveReason::Dead(_) => state.leader.is_some() && !state.is_reassigned(),
+        _ => is_whole(state) && image.succession(id).is_none(),
+    };
+    is_ready.then_some(state)
 }
 
 /// A node's part in a move.

@@ -223,8 +223,12 @@ impl BalancePlanner<'_> {
     /// Returns the partition's ISR, if its replicas can change now.
     fn in_sync(&self, partition: usize) -> Result<&[NodeId], Blocker> {
         let id = self.search.model.partitions[partition].id;
-        let state =
-            self.image.partition(id).filter(|state| state.leader.is_some()).ok_or(Blocker::Offline)?;
+        let is_served = !self.loads.unserved.contains(&id);
+        let state = self
+            .image
+            .partition(id)
+            .filter(|state| is_served && state.leader.is_some())
+            .ok_or(Blocker::Offline)?;
         if self.loads.damaged.contains(&id) { Err(Blocker::Damaged) } else { Ok(&state.isr) }
     }
 

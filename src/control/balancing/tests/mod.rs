@@ -2,6 +2,7 @@
 
 mod declared;
 mod goals;
+mod replacements;
 mod rig;
 
 use highwater_metadata::command::{Command, Edit, Entry, NewReplicas, QueueChange, ReassignTopic};

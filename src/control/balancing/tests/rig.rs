@@ -31,6 +31,8 @@ pub struct Rig {
     pub weights: BTreeMap<PartitionId, [f64; 3]>,
     pub disk_bytes: BTreeMap<NodeId, f64>,
     pub damaged: Vec<PartitionId>,
+    /// The partitions whose elected leader does not serve, so that it neither reports nor sends them.
+    pub unserved: Vec<PartitionId>,
     pub copies_finish: bool,
     pub leaders_drain: bool,
     pub moves: Vec<(PartitionId, MoveReason)>,
@@ -49,6 +51,7 @@ impl Rig {
             weights: BTreeMap::new(),
             disk_bytes: BTreeMap::new(),
             damaged: Vec::new(),
+            unserved: Vec::new(),
             copies_finish: true,
             leaders_drain: true,
             moves: Vec::new(),
@@ -120,6 +123,10 @@ impl Rig {
         self.weights.keys().map(|id| (*id, self.image.partition(*id).unwrap()))
     }
 
+    fn served(&self) -> impl Iterator<Item = (PartitionId, &PartitionState)> {
+        self.states().filter(|(id, _)| !self.unserved.contains(id))
+    }
+
     /// Sums one of the weights for each node.
     pub fn sums(&self, measure: usize) -> BTreeMap<NodeId, f64> {
         let mut sums: BTreeMap<_, _> = self.image.nodes.keys().map(|node| (*node, 0.0)).collect();
@@ -139,7 +146,7 @@ impl Rig {
             let disk = self.disk_bytes.get(&node).map(|bytes| (*bytes as u64, (bytes - used) as u64));
             reports.insert(node, LoadReport { disk, damaged: self.damaged.clone(), led: Vec::new() });
         }
-        for (id, state) in self.states() {
+        for (id, state) in self.served() {
             let [bytes, _, written] = self.weights[&id];
             if let Some(leader) = state.leader {
                 reports.get_mut(&leader).unwrap().led.push((id, bytes as u64, written as u64));
@@ -149,7 +156,7 @@ impl Rig {
     }
 
     fn catch_up(&mut self) {
-        let behind = self.states().filter(|(_, state)| state.isr.len() < state.replicas.len());
+        let behind = self.served().filter(|(_, state)| state.isr.len() < state.replicas.len());
         for (id, state) in Vec::from_iter(behind.map(|(id, state)| (id, state.clone()))) {
             let (Some(node), PartitionState { leader_epoch, partition_epoch, .. }) = (state.leader, &state)
             else {
