@@ -37,7 +37,8 @@ pub use self::status::{BalancerStatus, ShownMove};
 /// Unless it is urgent, a plan is carried out once there has been something to do for this many intervals. So nodes
 /// that join one after the other get one plan.
 const CONFIRM_INTERVALS: u32 = 2;
-/// A plan is carried out as it is for this many intervals, unless nodes change. Half a plan can look uneven in new ways.
+/// A plan is carried out as it is for this many intervals, unless nodes change or it lacks an urgent move. Half a plan
+/// can look uneven in new ways.
 const PLAN_INTERVALS: u32 = 60;
 /// A move is cancelled once its destination has been down for this many intervals.
 const CANCEL_INTERVALS: u32 = 6;
@@ -124,17 +125,13 @@ impl NodeBalancer {
         self.survey_at = now + interval;
         let is_under_way =
             !self.queue.is_empty() && self.approved_at.is_some_and(|at| now < at + interval * PLAN_INTERVALS);
-        if is_under_way || self.mode(image) == BalanceMode::Off {
+        if self.mode(image) == BalanceMode::Off || is_under_way && !self.lacks_urgent_move(image) {
             return;
         }
         let mut notes = self.reasons_to_wait(now, image);
         let evens_out = notes.is_empty();
         let goal = Goal::Maintain { dead: &self.assumptions.dead, evens_out, settles: self.is_settling };
-        let rack_aware = image.agreed_as(RACK_AWARE).unwrap_or(self.rack_aware);
-        let plan = match self.absences.is_half_down {
-            true => BalancePlan::default(),
-            false => plan(image, &self.meter.loads, rack_aware, goal),
-        };
+        let plan = self.plan_for(goal, image);
         for obstacle in plan.obstacles(image) {
             if !self.notes.contains(&obstacle) {
                 tracing::warn!("balancing: {obstacle}");
@@ -258,6 +255,32 @@ impl NodeBalancer {
         (self.survey_at, self.uneven_since, self.approved_at) = (Instant::ZERO, None, None);
     }
 
+    fn plan_for(&self, goal: Goal<'_>, image: &Image) -> BalancePlan {
+        let rack_aware = image.agreed_as(RACK_AWARE).unwrap_or(self.rack_aware);
+        match self.absences.is_half_down {
+            true => BalancePlan::default(),
+            false => plan(image, &self.meter.loads, rack_aware, goal),
+        }
+    }
+
+    /// Whether an urgent move could begin that is not in the queue. When the plan was made, its partition may have been
+    /// moving, damaged or without a leader, or the move was refused.
+    fn lacks_urgent_move(&self, image: &Image) -> bool {
+        let PlanAssumptions { dead, full, .. } = &self.assumptions;
+        if dead.is_empty() && full.is_empty() {
+            return false;
+        }
+        let urgent = || self.queue.iter().filter(|it| it.reason.is_urgent());
+        let queued: BTreeSet<PartitionId> = urgent().map(|it| it.partition).collect();
+        let is_queued = |needed: &PlannedMove| match needed.reason {
+            // Any of its replicas relieves a disk.
+            MoveReason::DiskFull(_) => urgent().any(|it| it.reason == needed.reason),
+            _ => queued.contains(&needed.partition),
+        };
+        let needed = self.plan_for(Goal::Maintain { dead, evens_out: false, settles: false }, image).moves;
+        needed.iter().any(|it| !is_queued(it) && state_if_ready(it, image, &self.meter.loads).is_some())
+    }
+
     /// Returns why nothing should be evened out now.
     fn reasons_to_wait(&self, now: Instant, image: &Image) -> Vec<String> {
         if self.absences.is_half_down {
@@ -357,16 +380,24 @@ impl NodeBalancer {
         for end in copying.flat_map(|(.., state)| ends(state, state.adding.iter().copied())) {
             *busy.entry(end).or_default() += 1;
         }
+        // An urgent move needs room on all its nodes at once. It would hardly get that if others took each free place.
+        let mut reserved = BTreeSet::new();
         let (mut next, mut waiting) = (Vec::new(), Vec::new());
         for planned in self.queue.drain(..self.queue.len().min(LOOKAHEAD_MAX)) {
             let Some(state) = state_if_ready(&planned, image, &self.meter.loads) else { continue };
             assert_eq!(planned.to.len(), planned.from.len(), "the balancer keeps the replication factor");
+            let is_urgent = planned.reason.is_urgent();
+            if !is_urgent && ends(state, planned.adding()).any(|end| reserved.contains(&end)) {
+                waiting.push(planned);
+                continue;
+            }
             if ends(state, planned.adding())
                 .all(|end| busy.get(&end).is_none_or(|moves| *moves < self.config.moves_max))
             {
                 ends(state, planned.adding()).for_each(|end| *busy.entry(end).or_default() += 1);
                 next.push(planned);
             } else {
+                reserved.extend(ends(state, planned.adding()).filter(|_| is_urgent));
                 waiting.push(planned);
             }
         }
