@@ -14,6 +14,8 @@ use super::BalancerConfig;
 const AVERAGE_INTERVALS: u32 = 360;
 /// Traffic alone moves nothing until it has been measured for this many intervals.
 const WARM_INTERVALS: u32 = 30;
+/// A new partition is often filled at once, so its first intervals say little about its traffic.
+const BURST_INTERVALS: u32 = 6;
 /// Retention deletes whole segments, which have this size by default. A log that shrinks by less, and by less than
 /// half, is expected to grow back.
 const SEGMENT_BYTES: u64 = 1 << 30;
@@ -77,9 +79,45 @@ struct WriteCounter {
     leader_epoch: LeaderEpoch,
     at: Instant,
     written: u64,
-    /// The time that the average covers. A new partition counts as idle before, so that its first burst weighs little.
-    span: Duration,
+    /// A new partition counts as idle before it was made, so that its first burst weighs little.
+    average: TrafficAverage,
+    /// When a new partition was first reported, and its average after the first burst. That replaces `average` once it is
+    /// warm, because `average` would rise for hours under a steady load.
+    young: Option<(Instant, TrafficAverage)>,
     latest_bytes_per_second: f64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct TrafficAverage {
+    /// The time that the average covers.
+    span: Duration,
+    bytes_per_second: f64,
+}
+
+impl TrafficAverage {
+    fn add(&mut self, bytes_per_second: f64, passed: Duration, config: &BalancerConfig) {
+        self.span = self.span.min(config.interval * AVERAGE_INTERVALS) + passed;
+        self.bytes_per_second +=
+            (bytes_per_second - self.bytes_per_second) * passed.div_duration_f64(self.span);
+    }
+}
+
+impl WriteCounter {
+    /// Adds the traffic between the previous report and `now`.
+    fn add(&mut self, now: Instant, bytes_per_second: f64, config: &BalancerConfig) {
+        let passed = now.since(self.at);
+        self.latest_bytes_per_second = bytes_per_second;
+        self.average.add(bytes_per_second, passed, config);
+        let Some((since, after_burst)) = &mut self.young else { return };
+        let burst_end = *since + config.interval * BURST_INTERVALS;
+        if burst_end <= self.at {
+            after_burst.add(bytes_per_second, passed, config);
+            if burst_end + config.interval * WARM_INTERVALS <= now {
+                self.average = *after_burst;
+                self.young = None;
+            }
+        }
+    }
 }
 
 impl LoadMeter {
@@ -114,16 +152,19 @@ impl LoadMeter {
                 }
                 let is_old = self.old.get(&id.topic).is_some_and(|count| (id.index.0 as usize) < *count);
                 let span = if is_old { Duration::ZERO } else { age };
-                let first =
-                    WriteCounter { leader_epoch, at: now, written, span, latest_bytes_per_second: 0.0 };
+                let first = WriteCounter {
+                    leader_epoch,
+                    at: now,
+                    written,
+                    average: TrafficAverage { span, bytes_per_second: 0.0 },
+                    young: (!is_old).then_some((now, TrafficAverage::default())),
+                    latest_bytes_per_second: 0.0,
+                };
                 let counter = self.counters.entry(id).or_insert(first);
                 let passed = now.since(counter.at);
                 if counter.leader_epoch == leader_epoch && counter.written <= written && !passed.is_zero() {
-                    let latest = (written - counter.written) as f64 / passed.as_secs_f64();
-                    counter.span = counter.span.min(config.interval * AVERAGE_INTERVALS) + passed;
-                    counter.latest_bytes_per_second = latest;
-                    load.bytes_per_second +=
-                        (latest - load.bytes_per_second) * passed.div_duration_f64(counter.span);
+                    counter.add(now, (written - counter.written) as f64 / passed.as_secs_f64(), config);
+                    load.bytes_per_second = counter.average.bytes_per_second;
                 }
                 (counter.leader_epoch, counter.at, counter.written) = (leader_epoch, now, written);
             }

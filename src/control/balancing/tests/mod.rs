@@ -2,6 +2,7 @@
 
 mod declared;
 mod goals;
+mod new_topics;
 mod replacements;
 mod rig;
 
