@@ -8,6 +8,7 @@
 //!
 //! A release build runs everything. So does any build with `ALL_SEEDS=1`, which CI sets.
 
+mod balancing;
 mod clusters;
 mod crashes;
 mod disks;

@@ -1,18 +1,20 @@
 //! Checks what the balancer does to the metadata, and what it leaves behind.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use highwater::metadata::balance::{BalanceChange, BalanceMove, MoveReason};
 use highwater::metadata::command::{Command, Entry};
 use highwater::metadata::image::{Image, PartitionState};
-use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
+use highwater_shards::ids::{NodeId, PartitionEpoch, PartitionId, PartitionIndex};
 use highwater_shards::time::Instant;
 
 use super::{CheckResult, broken};
 use crate::cluster::balancing::BalancingScenario;
-use crate::net::node_id;
 
 pub const NAME: &str = "balancing";
+/// Without other faults, this is enough for any one step of a replacement: a plan, a cancellation or a copy.
+const STEP_MAX: Duration = Duration::from_millis(600);
 
 #[derive(Debug, Default)]
 pub struct BalanceChecker {
@@ -20,6 +22,10 @@ pub struct BalanceChecker {
     down_since: BTreeMap<NodeId, Instant>,
     /// The nodes that have been down for long enough to be replaced. A controller may hear of their return late.
     dead: BTreeSet<NodeId>,
+    /// The partitions whose replacement is due: their partition epoch, and since when they are due in that epoch.
+    due: BTreeMap<PartitionId, (PartitionEpoch, Instant)>,
+    /// The moves in progress that have had no leader to copy from. They give up their places, and resume beside others.
+    interrupted: BTreeSet<PartitionId>,
     pub moves: u64,
 }
 
@@ -94,19 +100,91 @@ impl BalanceChecker {
         }
         // Under other faults, a move that was without a leader can resume beside the next ones.
         for node in after.adding.iter().filter(|_| run.is_calm) {
-            let moving = image.balance.moves.keys().filter_map(|id| image.partition(*id));
+            let moving = image.balance.moves.keys().filter(|id| !self.interrupted.contains(id));
+            let moving = moving.filter_map(|id| image.partition(*id));
             let arriving = moving.filter(|state| state.adding.contains(node)).count();
             ensure(arriving <= run.balancer.moves_max as usize, says("is one too many at a time"))?;
         }
         Ok(())
     }
+
+    /// Checks that the replicas of dead nodes are replaced as fast as `moves_max` allows, in a run without other faults.
+    ///
+    /// How long all of them take depends on their number and their destinations, so the bound is on each step. A
+    /// partition may stand still only while it has nobody to copy from, or other replacements leave no room for it.
+    pub fn check_replacements(
+        &mut self,
+        now: Instant,
+        image: &Image,
+        unserved: &BTreeSet<PartitionId>,
+        run: &BalancingScenario,
+    ) -> CheckResult {
+        let has_no_source = |id: PartitionId, state: &PartitionState| {
+            state.leader.is_none() || unserved.contains(&id) && lacks_answers(image, id, state)
+        };
+        self.interrupted.retain(|id| image.balance.moves.contains_key(id));
+        let (mut sent, mut received) = (BTreeMap::<NodeId, u32>::new(), BTreeMap::<NodeId, u32>::new());
+        for (&id, moving) in &image.balance.moves {
+            let state = image.partition(id).expect("it is moving");
+            if state.leader.is_none() || unserved.contains(&id) {
+                self.interrupted.insert(id);
+            }
+            if matches!(moving.reason, MoveReason::Dead(_)) && !has_no_source(id, state) {
+                state.leader.iter().for_each(|node| *sent.entry(*node).or_default() += 1);
+                state.adding.iter().for_each(|node| *received.entry(*node).or_default() += 1);
+            }
+        }
+        let is_full = |moves: &u32| *moves >= run.balancer.moves_max;
+        let lacks_room = |state: &PartitionState| {
+            state.leader.and_then(|leader| sent.get(&leader)).is_some_and(is_full)
+                || received.iter().any(|(node, moves)| is_full(moves) && !state.replicas.contains(node))
+        };
+        let has_destination = |state: &PartitionState| {
+            image.nodes.keys().any(|node| image.is_active(*node) && !state.replicas.contains(node))
+        };
+        let before = std::mem::take(&mut self.due);
+        for (id, state) in partitions(image) {
+            if !state.replicas.iter().any(|node| self.dead_for(now, *node, run).is_some())
+                || has_no_source(id, state)
+                || !state.is_reassigned() && (lacks_room(state) || !has_destination(state))
+            {
+                continue;
+            }
+            let known = before.get(&id).filter(|(epoch, _)| *epoch == state.partition_epoch);
+            let since = known.map_or(now, |(_, since)| *since);
+            ensure(now.since(since) <= STEP_MAX, || {
+                format!("a dead node still has {id}, which stands still: {state:?}")
+            })?;
+            self.due.insert(id, (state.partition_epoch, since));
+        }
+        Ok(())
+    }
+
+    /// Checks that a node which returns with replicas was dead for so long that [`Self::check_replacements`] could fail.
+    pub fn check_return(
+        &self,
+        now: Instant,
+        node: NodeId,
+        image: &Image,
+        run: &BalancingScenario,
+    ) -> CheckResult {
+        let has_replicas = partitions(image).any(|(_, state)| state.replicas.contains(&node));
+        let was_dead = self.dead_for(now, node, run).is_some_and(|time| time > STEP_MAX);
+        ensure(was_dead || !has_replicas, || {
+            format!("node {node} returns before its replacement was checked")
+        })
+    }
+
+    /// Returns for how long the node has counted as dead, if it does.
+    fn dead_for(&self, now: Instant, node: NodeId, run: &BalancingScenario) -> Option<Duration> {
+        now.since(*self.down_since.get(&node)?).checked_sub(run.balancer.dead_after?)
+    }
 }
 
-/// Checks that a node which returns from a long absence has been replaced, if enough others were there.
-pub fn check_replaced(node: usize, image: &Image) -> CheckResult {
-    let is_possible = image.nodes.values().filter(|info| info.is_active()).count() >= 3;
-    let held = partitions(image).find(|(_, state)| state.replicas.contains(&node_id(node)));
-    ensure(!is_possible || held.is_none(), || format!("a dead node still has {held:?}"))
+/// Whether an election cannot end, because too few of the replicas that may have committed records are up (rule R49).
+fn lacks_answers(image: &Image, id: PartitionId, state: &PartitionState) -> bool {
+    let up = state.isr.iter().chain(&state.elr).filter(|node| image.is_active(**node)).count();
+    image.quorum(id).is_some_and(|quorum| up < quorum.answers_needed(state.isr.len()))
 }
 
 /// Checks that racks are apart, and that disks and traffic are within 10 % of the mean. With racks, each of which has a

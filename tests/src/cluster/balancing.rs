@@ -47,9 +47,7 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
     let mut absences: Vec<_> = (founders..nodes).map(|node| (node, ms(0)..ms(r.range(1000..1500)))).collect();
     let (victim, loses_rack) = (r.index(nodes), racks > 0 && nodes > 4 && r.flip());
     let dead = (0..nodes).filter(|node| if loses_rack { node % 3 == victim % 3 } else { *node == victim });
-    // In a large cluster, the nodes that have just joined take much of a dead rack's replicas, a few at a time.
-    let longer = ms(if loses_rack && nodes > 9 { 2000 } else { 0 });
-    absences.extend(dead.clone().map(|node| (node, ms(3000)..ms(6500) + longer)));
+    absences.extend(dead.clone().map(|node| (node, ms(3000)..ms(6500))));
     let mut balancer = draw_settings(r);
     balancer.moves_max += u32::from(is_calm);
     // The lowest seeds have no further workload.
@@ -61,7 +59,7 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
         shards: (0..nodes).map(|_| *r.pick(&[1, 1, 1, 2])).collect(),
         topics: vec![SimTopic { partitions, replicas: 3, isr_min: 2, durability: Durability::Fsync }],
         quorum: r.chance(300),
-        duration: ms(6000) + longer,
+        duration: ms(6000),
         fault_every: ms(200)..ms(1500),
         storm: false,
         relieve_every: None,

@@ -1,7 +1,7 @@
 //! Checks the invariants of a cluster against what clients heard and what the
 //! replicas hold. Each invariant has a checker in [`crate::checkers`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, Revision, ShardId};
@@ -59,6 +59,8 @@ pub struct ClusterCheckers {
     maximal_isr: MaximalIsrChecker,
     agreement: AgreementChecker,
     leaders: LeaderChecker,
+    /// The partitions whose elected replica did not lead when it was last looked at.
+    pub(super) unserved: BTreeSet<PartitionId>,
     truncations: TruncationChecker,
     /// The committed assignment of each partition.
     committed_assignments: CommittedAssignments,
@@ -333,6 +335,12 @@ impl Judge for ClusterCheckers {
             return Ok(());
         }
         let Some(committed_assignments) = self.committed_assignments.get(&partition) else { return Ok(()) };
+        if committed_assignments.leader == Some(node) {
+            match look.leads {
+                Some(_) => self.unserved.remove(&partition),
+                None => self.unserved.insert(partition),
+            };
+        }
         if let Some(epoch) = look.leads {
             self.survivors.on_leader(partition, epoch, look.log_end, epoch_of);
         }

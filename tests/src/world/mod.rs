@@ -347,6 +347,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         Ok(self.clients.iter().map(acked).sum())
     }
 
+    /// Returns each partition's assignment, as the metadata has it now.
+    pub fn committed_assignments(&self) -> Option<&CommittedAssignments> {
+        self.plane.committed_assignments()
+    }
+
     fn run_until(&mut self, until: Option<Instant>) -> CheckResult {
         if self.now == Instant::ZERO {
             self.with_plane(|plane, cx| plane.begin(cx))?;

@@ -15,7 +15,7 @@ use highwater_shards::time::Instant;
 use super::leader::is_linked;
 use super::{ControlPlanes, SimClusterEvent};
 use crate::checkers::CheckResult;
-use crate::checkers::balance::{BalanceChecker, check_even, check_replaced, ensure, partitions};
+use crate::checkers::balance::{BalanceChecker, check_even, ensure, partitions};
 use crate::cluster::apps::Apps;
 use crate::cluster::balancing::BalancingScenario;
 use crate::cluster::plane::ClusterCx;
@@ -64,7 +64,10 @@ impl ControlPlanes {
             let control = self.members[node].host.control.as_mut().expect("it has just started");
             control.on_founded((0..run.founders).map(node_id).collect());
         }
-        if has_returned && run.is_calm { check_replaced(node, self.oracle.newest()) } else { Ok(()) }
+        if has_returned && run.is_calm {
+            self.balancers.checker.check_return(cx.now, node_id(node), self.oracle.newest(), run)?;
+        }
+        Ok(())
     }
 
     pub(super) fn step_balancers(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
@@ -79,9 +82,7 @@ impl ControlPlanes {
                 continue;
             };
             let (clock, image) = (cx.net.clock(node, cx.now), control.image());
-            // A partition that is new to the balancer has an average that rises for long, which is no steady load.
-            let awaits_topic = self.apps.is_none() && self.plot.is_none() && image.topics().next().is_none();
-            if !awaits_topic && balancer.poll_survey(clock, image) {
+            if balancer.poll_survey(clock, image) {
                 balancer.handle_reports(clock, image, &reports(self.oracle.newest(), run, cx));
             }
             let changes = balancer.poll_changes(clock, image);
@@ -90,6 +91,14 @@ impl ControlPlanes {
                 cx.judge.tell(|| format!("the balancer of node {} proposes {changes:?}", node_id(node)));
                 self.input(node, Input::Local { id: OF_BALANCER, request: Request::Balance(changes) }, cx)?;
             }
+        }
+        if run.is_calm {
+            self.balancers.checker.check_replacements(
+                cx.now,
+                self.oracle.newest(),
+                &cx.judge.unserved,
+                run,
+            )?;
         }
         self.check_rest(run)
     }
@@ -132,7 +141,7 @@ impl ControlPlanes {
 fn reports(image: &Image, run: &BalancingScenario, cx: &ClusterCx<'_>) -> BTreeMap<NodeId, LoadReport> {
     let reached = image.nodes.keys().filter(|node| image.serves(**node) && is_linked(index_of(**node), cx));
     let mut reports: BTreeMap<_, _> = reached.map(|node| (*node, LoadReport::default())).collect();
-    for (id, state) in partitions(image) {
+    for (id, state) in partitions(image).filter(|(id, _)| !cx.judge.unserved.contains(id)) {
         if let Some(report) = state.leader.and_then(|leader| reports.get_mut(&leader)) {
             let [bytes, rate] = run.weight(id);
             report.led.push((id, bytes, (rate as f64 * cx.now.since(Instant::ZERO).as_secs_f64()) as u64));
