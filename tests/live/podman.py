@@ -98,7 +98,7 @@ class UnderPodman(unittest.TestCase):
         self.assert_kept(names[1], times=2)
         # It returns with another address.
         podman("start", leader)
-        wait_for("the node to be in sync", lambda: len(partition(names[0])["isr"]) == 3)
+        wait_for("the node to be in sync", lambda: len(partition(names[0])["in_sync"]) == 3)
         wait_for("the node", lambda: succeeds(leader, "topic", "describe", "t"))
         self.assert_kept(leader, times=2)
 

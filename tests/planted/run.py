@@ -39,15 +39,17 @@ RULES = "rules"
 WORLDS = {
     "log": ("--node log", 1000),
     "raft": ("--node raft", 1000),
-    "control": ("--node control", 2000),
     "cluster": ("--scenario plain", 2000),
     "aimed": ("--scenario aimed", 1000),
     "survivors": ("--scenario aimed --allow-loss", 1000),
     "balancing": ("--scenario balancing", 200),
-    **{name: (f"--scenario {name}", 2000) for name in ("groups", "damage", "quorum", "users")},
+    **{name: (f"--scenario {name}", 2000) for name in ("groups", "damage", "quorum", "users", "metadata")},
     **{name: (f"--scenario {name}", 500) for name in ("transactions", "forgetting", "handles", "mirror")},
     **{name: (f"--scenario mixed --with {name}", 2000) for name in ("services", "queues", "bucket")},
 }
+# A search spends its time in these crates.
+OPTIMISED = "shards", "metadata", "control", "groups", "host", "queues", "services", "tier", "sim"
+OPTIMISATION = "opt-level=2", "debug-assertions=false"
 
 
 class Case(NamedTuple):
@@ -110,20 +112,20 @@ def lay_source(index, fresh, source):
 class Build:
     """The programs with all bugs planted."""
 
-    def __init__(self, worlds, profile):
+    def __init__(self, worlds):
         built = TARGET / "planted"
-        self.source = built / "source"
+        self.source, self.simulator = built / "source", built / "debug/highwater-sim"
         with tempfile.TemporaryDirectory() as work:
             lay_source(patched_index(Path(work)), Path(work) / "source", self.source)
-        if profile == "dev" and not (built / "debug").exists() and (TARGET / "debug/deps").exists():
+        if not (built / "debug").exists() and (TARGET / "debug/deps").exists():
             # The libraries are those of `cargo test`, and so are their features while a test is among the targets.
             shutil.copytree(TARGET / "debug", built / "debug", ignore=lambda _, names: [name for name in names if is_ours(name)])
         self.variables = os.environ | {"CARGO_TARGET_DIR": str(built), "PLANTED": ""}
         if worlds - {RULES}:
-            self.cargo("build", "--profile", profile, "--bin=highwater-sim", *["--test=scenarios"] * (profile == "dev"))
-            self.simulator = built / ("debug" if profile == "dev" else profile) / "highwater-sim"
+            faster = [f"--config=profile.dev.package.highwater-{name}.{setting}" for name in OPTIMISED for setting in OPTIMISATION]
+            self.cargo("build", "--bin=highwater-sim", "--test=floors", *faster)
         if RULES in worlds:
-            messages = self.cargo("test", "--no-run", "--package=highwater-shards", "--lib")
+            messages = self.cargo("test", "--no-run", "--package=highwater-shards", "--lib", "--config=profile.dev.package.highwater-shards.opt-level=0")
             self.rules = re.findall(r'"executable":"([^"]+)"', messages)[-1]
 
     def cargo(self, *words):
@@ -190,7 +192,6 @@ def parse_options():
     parser.add_argument("--apply", action="store_true", help="only check that all patches apply, and that each has a seed")
     parser.add_argument("--renew", action="store_true", help="write the seeds that were found into seeds.txt")
     parser.add_argument("--survived", action="store_true", help="check the bugs that must be survived instead, on all seeds")
-    parser.add_argument("--profile", choices=("dev", "release"), default="dev", help="`release` builds longer and searches faster")
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="bugs at a time (default: all cores)")
     options = parser.parse_args()
     if unknown := set(options.names) - {RULES, *WORLDS, *PATCHES}:
@@ -212,7 +213,7 @@ def main():
     chosen = [case for case in cases(verdict) if not options.names or {case.world, case.bugs.split(",")[0]} & set(options.names)]
     if not chosen:
         sys.exit("FAILED  no such bug is planted")
-    build = Build({case.world for case in chosen}, options.profile)
+    build = Build({case.world for case in chosen})
 
     def attempt(case):
         try:
