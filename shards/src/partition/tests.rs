@@ -38,13 +38,22 @@ fn replica(start: u64, epochs: &[(u32, u64)], end: u64) -> Partition {
 }
 
 fn assign(partition: &mut Partition, leader: NodeId, epoch: u32) -> AssignmentEffect {
+    assign_with_isr(partition, leader, epoch, &[US, THEM])
+}
+
+fn assign_with_isr(
+    partition: &mut Partition,
+    leader: NodeId,
+    epoch: u32,
+    isr: &[NodeId],
+) -> AssignmentEffect {
     let assignment = Assignment {
         partition: ID,
         leader: Some(leader),
         leader_epoch: LeaderEpoch(epoch),
         partition_epoch: PartitionEpoch(partition.partition_epoch.0 + 1),
         replicas: vec![US, THEM],
-        isr: vec![US, THEM],
+        isr: isr.to_vec(),
         config: PartitionConfig::default(),
     };
     partition.assign(Instant::ZERO, &assignment)
@@ -239,6 +248,31 @@ fn r21_an_answer_other_than_acceptance_is_no_progress() {
     assert_eq!(told(&partition), Ends::default());
     ask(&mut partition, 6, 25, Some(5));
     assert_eq!(told(&partition), Ends { log: Offset(25), flushed: Offset(0) });
+}
+
+#[test]
+fn a_follower_that_still_has_deleted_records_does_not_enter_the_isr() {
+    for (log_start, enters) in [(4, false), (5, true)] {
+        let mut partition = replica(5, &[(1, 5)], 30);
+        assign_with_isr(&mut partition, US, 2, &[US]);
+        ask(&mut partition, 2, 30, Some(1));
+        let ends = Ends { log: Offset(30), flushed: Offset(30) };
+        partition.on_follower_progress(Instant::ZERO, THEM, NODE_EPOCH, ends, Offset(log_start));
+        let status = |_| Some(isr::NodeStatus { epoch: NODE_EPOCH, eligible: true });
+        assert_eq!(partition.propose_isr(Instant::ZERO, None, status).is_some(), enters, "{log_start}");
+    }
+}
+
+/// A follower that is still joining acknowledges the offset before the epoch's start, which may lie within a batch.
+#[test]
+fn r36_the_acknowledgement_of_a_joining_follower_commits_nothing() {
+    let mut partition = leader(0, EPOCHS, 30, 6);
+    ask(&mut partition, 6, 30, Some(5));
+    for (flushed, committed) in [(29, 0), (30, 30)] {
+        let ends = Ends { log: Offset(30), flushed: Offset(flushed) };
+        partition.on_follower_progress(Instant::ZERO, THEM, NODE_EPOCH, ends, Offset::ZERO);
+        assert_eq!(partition.high_watermark(), Offset(committed));
+    }
 }
 
 /// Returns the header of a batch of two records.

@@ -42,6 +42,20 @@ fn a_new_follower_gets_the_log_from_segments_and_enters() {
 }
 
 #[test]
+fn a_window_of_one_byte_leaves_room_to_catch_up() {
+    let mut cluster = without_c(20, ReplicationConfig { stream_credit_bytes: 1, ..Default::default() });
+    cluster.cut_off.clear();
+    let mut steps_with_a_part = 0;
+    for _ in 0..500 {
+        let now = cluster.now() + Duration::from_millis(10);
+        cluster.at(now);
+        steps_with_a_part += u32::from((1..20).contains(&cluster.ends(C, 0).2));
+    }
+    assert_eq!(cluster.ends(C, 0).2, 20);
+    assert!(steps_with_a_part < 40, "C took {steps_with_a_part} steps, as if each batch waited 50 ms");
+}
+
+#[test]
 fn catch_up_traffic_keeps_its_rate_and_does_not_hold_up_who_is_in_sync() {
     let config =
         ReplicationConfig { turn_bytes: 4000, catch_up_bytes_per_second: Some(20_000), ..Default::default() };

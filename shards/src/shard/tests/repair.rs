@@ -70,6 +70,23 @@ fn a_follower_that_catches_up_gets_no_fillers_for_a_hole_of_its_leader() {
 }
 
 #[test]
+fn a_follower_that_waits_at_one_hole_of_its_leader_supplies_what_another_lacks() {
+    let mut world = World::new(RecordLocation::Segments, 12);
+    world.crash(&[C]);
+    world.write_numbered(12..35);
+    world.verify(&[A, B]);
+    world.crash(&[B]);
+    world.damage_segment(A, &numbered(3), InjectedDamage::Record);
+    world.damage_segment(A, &numbered(12), InjectedDamage::Record);
+    world.verify(&[A]);
+    world.start_up(&[C]);
+    world.pass(10 * SECOND);
+    assert_eq!((world.ends(C, 0).2, world.repair_stats(A).repairs), (12, 1));
+    world.start_up(&[B]);
+    world.assert_whole();
+}
+
+#[test]
 fn three_replicas_whose_segments_are_damaged_at_different_offsets_all_end_whole() {
     for damage in [InjectedDamage::Record, InjectedDamage::Frame] {
         // In the last case, each record of a segment has one good copy.

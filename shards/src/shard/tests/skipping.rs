@@ -26,11 +26,57 @@ fn a_follower_that_a_deletion_overtakes_keeps_no_transaction_open() {
 }
 
 #[test]
+fn a_disk_read_that_a_deletion_overtakes_is_out_of_range() {
+    let mut world = World::new(RecordLocation::Segments, 35);
+    world.verify(&ALL);
+    let (now, deletion) = (world.now(), world.deletion(15));
+    let rig = world.rig(A);
+    // The rig runs the disk's operations only after its own next call.
+    let reply_to = ReplyTo { shard: OTHER_SHARD, conn: ConnId(1), token: Token(0) };
+    rig.shard.handle(now, Input::Mail(ShardMail::Op { reply_to, partition: partition(0), op: read(3, 0) }));
+    rig.op(0, deletion);
+    assert_eq!(rig.error(0), Some(PartitionError::OffsetOutOfRange));
+}
+
+#[test]
+fn a_log_without_records_keeps_its_start_in_a_crash() {
+    let mut world = World::of(RecordLocation::Journal, 5, &[A, B], |_| {});
+    world.delete_before(5);
+    world.reassign(&ALL);
+    world.pass(SECOND);
+    assert_eq!(world.ends(C, 0).0, 5);
+    world.crash(&[C]);
+    world.cut_off(C);
+    world.start_up(&[C]);
+    assert_eq!(world.ends(C, 0).0, 5);
+}
+
+/// Returns a batch of one record from an idempotent producer.
+fn sent(sequence: u32) -> Bytes {
+    let producer = BatchProducer { id: P.id, epoch: P.epoch, base_sequence: Sequence(sequence) };
+    BatchBuilder::new().producer(producer).record(1000, None, Some(b"a")).build()
+}
+
+#[test]
+fn a_log_that_starts_anew_does_not_take_the_retry_of_a_lost_batch_for_a_duplicate() {
+    let mut world = World::new(RecordLocation::Journal, 0);
+    assert_eq!(world.produce(Acks::All, sent(0)), Ok(0));
+    world.pass(SECOND);
+    world.cut_off(A);
+    assert_eq!(world.produce(Acks::Leader, sent(1)), Ok(1));
+    world.crash(&[A]);
+    world.cut_off.clear();
+    world.write("other");
+    world.delete_before(2);
+    world.start_up(&[A]);
+    world.pass(SECOND);
+    world.lead(A);
+    world.pass(SECOND);
+    assert_eq!(world.produce(Acks::All, sent(1)), Ok(2));
+}
+
+#[test]
 fn a_producer_goes_on_at_a_replica_that_was_away_while_its_last_records_came_and_went() {
-    let sent = |sequence| {
-        let producer = BatchProducer { id: P.id, epoch: P.epoch, base_sequence: Sequence(sequence) };
-        BatchBuilder::new().producer(producer).record(1000, None, Some(b"a")).build()
-    };
     for restarts in [false, true] {
         let mut world = World::new(RecordLocation::Journal, 0);
         assert_eq!(world.produce(Acks::All, sent(0)), Ok(0));

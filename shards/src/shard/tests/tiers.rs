@@ -102,10 +102,18 @@ fn a_replica_that_was_away_copies_only_the_local_tail() {
 
 #[test]
 fn an_unclean_leader_begins_where_the_history_ends() {
-    for diverging in [0, 30] {
+    // In the last case, the history ends within a batch that the leader has to set aside.
+    for (batches, records) in [(0, 1), (30, 1), (10, 3)] {
         let mut world = World::tiered(&ALL);
         world.crash(&[B, C]);
-        (0..diverging).for_each(|_| _ = world.produce(Acks::Leader, keyed("lost")));
+        if records > 1 {
+            // Only committed records are set aside.
+            world.state.config.isr_min = 1;
+            world.publish();
+        }
+        let lost = (0..records).fold(BatchBuilder::new(), |batch, _| batch.record(1000, None, Some(b"lost")));
+        let lost = lost.build();
+        (0..batches).for_each(|_| _ = world.produce(Acks::Leader, lost.clone()));
         world.pass(SECOND);
         world.stop(&[A]);
         world.start_up(&[B, C]);
