@@ -156,6 +156,15 @@ marks! {
     CandidateBelowFloor,
     /// A voter of the metadata log stops waiting for a missing voter.
     VoterOverdue,
+    // The simulator aims no faults at the marks from here on. They show that a test reaches its situation.
+    /// A stream has records for an in-sync follower, and no flow-control credit.
+    CreditRunsOut,
+    /// Recovery closes a damaged last segment, which may hold truncated batches behind its end.
+    DamagedSegmentClosed,
+    /// A compaction that began without other replicas is cancelled, because the partition gets some.
+    CompactionMeetsNewReplica,
+    /// A leader that has lost tombstones truncates at the uncommitted hole where its followers wait.
+    StaleLeaderTruncates,
 }
 
 const _: () = assert!(RareBranch::ALL.len() <= u128::BITS as usize);

@@ -20,6 +20,8 @@ use crate::rng::Rng;
 
 /// More operations than the rewrite of a segment and the checkpoint after it take.
 const DISK_STEPS_MAX: u64 = 24;
+/// No fault aims at the marks behind this one. They only show that a test reaches its situation.
+const LAST_TARGET: RareBranch = RareBranch::VoterOverdue;
 
 #[derive(Debug)]
 pub(super) struct FaultTriggers {
@@ -65,7 +67,8 @@ impl FaultTriggers {
             let mut rng = Rng::new(config.seed, &format!("aim at {mark:?}"), 0);
             rng.chance(config.aimed_marks).then_some((mark, FaultTrigger { rng, hits: 0 }))
         };
-        let targets = RareBranch::ALL.iter().filter_map(target).collect();
+        let targets =
+            RareBranch::ALL.iter().filter(|mark| **mark <= LAST_TARGET).filter_map(target).collect();
         Self { reached: BTreeSet::new(), targets, waiting: Vec::new() }
     }
 

@@ -395,3 +395,26 @@ impl JournalFiles {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::ShardId;
+
+    #[test]
+    fn enlarged_files_do_not_outrun_a_slow_removal() {
+        let config = JournalConfig::new(ShardId(0), 0);
+        let (current, next, large) = (FileNo(3), FileNo(4), 2 * config.file_bytes);
+        let found = FoundFiles {
+            ready: [(current, config.file_bytes)].into_iter().collect(),
+            begun: vec![StartedFile { file: current, sequence: 1, oldest: current }],
+            spares: [(FileNo(1), large), (FileNo(2), large)].into_iter().collect(),
+            oldest: current,
+        };
+        let mut files = JournalFiles::new(&config, found, LogPosition { file: current, position: 0 }, 1);
+        let mut ops = OpCounter::default();
+        assert!(matches!(files.next_op(Instant::ZERO, None, &mut ops), Some(DiskOp::Remove { .. })));
+        files.enlarge(next, large);
+        assert!(files.next_op(Instant::ZERO, Some(next), &mut ops).is_none());
+    }
+}

@@ -104,6 +104,8 @@ struct Rig {
     files: BTreeMap<FileName, Vec<u8>>,
     /// Writes and journal syncs, which wait here until `run_disk` is called. All other disk operations run at once.
     slow: VecDeque<DiskOp>,
+    /// If set, the syncs of segments that a compaction or a repair writes wait here until `release_rewrites` is called.
+    held_rewrites: Option<Vec<DiskOp>>,
     answers: Vec<(u64, Answer)>,
     outputs: Vec<Output<Echo>>,
     tokens: u64,
@@ -155,6 +157,7 @@ impl Rig {
             now,
             files,
             slow: VecDeque::new(),
+            held_rewrites: None,
             answers: vec![],
             outputs: vec![],
             tokens: 0,
@@ -175,6 +178,11 @@ impl Rig {
                 Output::Disk(
                     op @ (DiskOp::Write { .. } | DiskOp::Sync { file: FileName::Journal(_), .. }),
                 ) => self.slow.push_back(op),
+                Output::Disk(op @ DiskOp::Sync { file: FileName::Segment(name), .. })
+                    if name.generation > 0 && self.held_rewrites.is_some() =>
+                {
+                    self.held_rewrites.get_or_insert_default().push(op);
+                }
                 Output::Disk(op) => {
                     let event = self.do_disk(op);
                     self.shard.handle(self.now, Input::Disk(event));
@@ -198,6 +206,15 @@ impl Rig {
             let event = self.do_disk(op);
             self.handle(Input::Disk(event));
         }
+    }
+
+    fn holds_a_rewrite(&self) -> bool {
+        self.held_rewrites.as_ref().is_some_and(|held| !held.is_empty())
+    }
+
+    fn release_rewrites(&mut self) {
+        self.slow.extend(self.held_rewrites.take().into_iter().flatten());
+        self.run_disk();
     }
 
     fn after(&mut self, time: Duration) {

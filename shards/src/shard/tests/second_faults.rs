@@ -8,7 +8,7 @@ use super::world::*;
 use super::*;
 use crate::marks::{self, RareBranch};
 use crate::repair::ShardCommand;
-use crate::transaction::Outcome::Abort;
+use crate::transaction::Outcome::{Abort, Commit};
 
 const TABLE: [&str; 8] = ["a=1st", "b=2nd", "c=3rd", "d=4th", "e=5th", "f=6th", "g=7th", "h=8th"];
 
@@ -162,6 +162,67 @@ fn a_log_that_ends_before_removed_tombstones_brings_no_key_back_after_a_crash_at
 }
 
 #[test]
+fn a_recopied_segment_is_no_repair_although_the_leader_changes_while_it_is_written() {
+    let mut world = with_a_stale_log_that_returns();
+    world.rig(C).held_rewrites = Some(Vec::new());
+    world.pass(SECOND);
+    assert!(world.rig(C).holds_a_rewrite());
+    world.cut_off(C);
+    world.lead(B);
+    world.rig(C).release_rewrites();
+    world.pass(SECOND);
+    world.cut_off.clear();
+    world.pass(5 * SECOND);
+    assert_eq!(world.repair_stats(C).repairs, 0);
+}
+
+#[test]
+fn a_compaction_from_before_a_replica_was_added_is_cancelled() {
+    let mut world = World::new(RecordLocation::Compacted, 0);
+    world.uncompacted.extend(ALL);
+    world.publish();
+    world.write("d=deleted");
+    world.rig(A).send(P, 0, "k=aborted");
+    world.pass(SECOND);
+    world.crash(&[C]);
+    world.reassign(&[A]);
+    world.rig(A).end(P, Abort);
+    world.write("d=");
+    // The last batch of a producer stays.
+    world.rig(A).send(P, 1, "p=committed");
+    world.rig(A).end(P, Commit);
+    world.churn();
+    world.rig(A).held_rewrites = Some(Vec::new());
+    world.uncompacted.clear();
+    world.publish();
+    world.churn();
+    assert!(world.rig(A).holds_a_rewrite());
+    marks::take().for_each(drop);
+    world.reassign(&ALL);
+    assert!(marks::take().any(|branch| branch == RareBranch::CompactionMeetsNewReplica));
+    world.rig(A).release_rewrites();
+    world.start_up(&[C]);
+    world.assert_table(&["p=committed"]);
+}
+
+/// A move may make the replica the only one in the same step in which it enters the ISR, which then proves nothing.
+#[test]
+fn a_suspect_replica_is_proven_by_catching_up_before_it_enters_the_isr() {
+    let mut world = World::new(RecordLocation::Journal, 10);
+    world.crash(&[C]);
+    world.damage_journal(C, &numbered(6), InjectedDamage::Cut);
+    world.deaf.insert(A);
+    world.cut_off(C);
+    world.start_up(&[C]);
+    world.pass(SECOND);
+    assert!(world.replica(C, 0).trust.is_suspect());
+    world.cut_off.clear();
+    world.pass(3 * SECOND);
+    assert!(!world.state.isr.contains(&C));
+    assert!(world.replica(C, 0).trust.is_proven());
+}
+
+#[test]
 fn a_recopied_log_does_not_keep_its_leader_from_dropping_damage_that_was_never_committed() {
     let begin = || {
         let mut world = with_a_stale_log(&[A, B]);
@@ -266,6 +327,42 @@ fn a_follower_that_lacks_the_abort_marker_brings_no_aborted_record_into_a_copied
     world.pass(3 * SECOND);
     world.start_up(&[A]);
     world.assert_table(&TABLE.into_iter().chain(["m=missed"]).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_leader_that_has_lost_tombstones_drops_the_uncommitted_hole_at_which_its_followers_wait() {
+    let mut world = World::new(RecordLocation::Compacted, 0);
+    world.uncompacted.insert(B);
+    world.publish();
+    TABLE.into_iter().for_each(|text| world.write(text));
+    world.churn();
+    world.churn();
+    // After a restart, A has to assume that it has removed tombstones as far as it has compacted. B learns of that.
+    world.stop(&[A]);
+    world.start_up(&[A]);
+    world.pass(SECOND);
+    world.lead(A);
+    world.pass(SECOND);
+    world.lead(B);
+    world.pass(SECOND);
+    world.crash(&[A, C]);
+    for text in ["u=uncommitted", "z=0"] {
+        world.produce(Acks::Leader, keyed(text)).unwrap();
+    }
+    // The followers enter the ISR only behind the start of this epoch.
+    world.lead(B);
+    world.pass(2 * WAIT);
+    world.verify(&[B]);
+    world.damage_segment(B, TABLE[1], InjectedDamage::Record);
+    world.damage_segment(B, "u=uncommitted", InjectedDamage::Record);
+    world.verify(&[B]);
+    let replicas = &world.rig(B).shard.replicas;
+    assert!(replicas.has_lost_tombstones(replicas.slot(partition(0)).unwrap(), Offset::ZERO));
+    marks::take().for_each(drop);
+    world.start_up(&[A, C]);
+    world.pass(2 * WAIT);
+    assert!(marks::take().any(|branch| branch == RareBranch::StaleLeaderTruncates));
+    world.assert_table(&TABLE);
 }
 
 #[test]

@@ -342,6 +342,12 @@ impl StorageRecovery {
         let damaged_to = damage.as_ref().and_then(|damage| damage.holes.last()).map(|hole| hole.end);
         let may_grow = |last: &SegmentMeta| last.generation == 0 && damaged_to < Some(last.base);
         log.is_last_segment_active = !is_rebuilt && log.segments.last().is_some_and(may_grow);
+        if !is_rebuilt
+            && !log.is_last_segment_active
+            && log.segments.last().is_some_and(|last| last.generation == 0)
+        {
+            marks::reach(RareBranch::DamagedSegmentClosed);
+        }
         log.index = IndexState::Unknown;
         log.has_unconfirmed_epochs = (is_rebuilt && applier.core.is_repair_enabled)
             || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));

@@ -124,7 +124,11 @@ impl ShardReplication {
     fn end_pass(&mut self, replicas: &mut Replicas, slot: Slot, stuck_end: Option<Offset>) {
         let (has_no_source, due) = self.repairs.end_pass(self.core.now, slot);
         let has_no_source = match stuck_end {
-            Some(end) => !self.truncate_uncommitted(replicas, slot, end),
+            Some(end) if self.truncate_uncommitted(replicas, slot, end) => {
+                marks::reach(RareBranch::StaleLeaderTruncates);
+                false
+            }
+            Some(_) => true,
             None => has_no_source,
         };
         if !self.try_yield_leadership(replicas, slot, has_no_source) && has_no_source {

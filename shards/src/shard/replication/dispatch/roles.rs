@@ -14,6 +14,7 @@ use crate::ids::{Offset, PartitionId};
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::{Assignment, Durability};
+use crate::marks::{self, RareBranch};
 use crate::partition::AssignmentEffect;
 use crate::partition::trust::TrustTransition;
 use crate::shard::replicas::Replicas;
@@ -48,7 +49,10 @@ impl ShardReplication {
         );
         if partition.compares && !compared {
             // A job from before would remove tombstones and markers that the other replicas are not told of (rule R39).
-            replicas.storage.cancel_compaction_of(slot);
+            let was_running = replicas.storage.cancel_compaction_of(slot);
+            if was_running {
+                marks::reach(RareBranch::CompactionMeetsNewReplica);
+            }
         }
         self.candidacies.apply_announced(assignment.partition, partition);
         replicas.distrust_if_tail_suspect(slot);

@@ -32,6 +32,7 @@ use super::streams::{ConnSet, StreamPeer};
 use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset};
 use crate::log::Slot;
 use crate::mail::{Durability, ReadEnds};
+use crate::marks::{self, RareBranch};
 use crate::observation::{self, micros};
 use crate::partition::isr::Ends;
 use crate::partition::leader::SubscribeOutcome;
@@ -176,6 +177,9 @@ impl OutboundStream {
     /// followers come first.
     fn next(&mut self, now: Instant, may_catch_up: bool, in_flight_max: usize) -> Option<(Handle, bool)> {
         if self.credit <= 0 {
+            if self.window > 0 && !self.ready.is_empty() {
+                marks::reach(RareBranch::CreditRunsOut);
+            }
             return None;
         }
         if let Some(handle) = self.ready.pop_front() {
