@@ -22,6 +22,7 @@ use crate::records::Uid;
 use crate::rng::Rng;
 use crate::sent_batches::BootNumber;
 use crate::wire::{WireAnswer, WireCall, WireProtocol};
+use crate::world::Counts;
 
 /// How long a simulated client sleeps between steps once it has no work left.
 const IDLE: Duration = Duration::from_millis(200);
@@ -98,6 +99,9 @@ pub struct ClientContext<'a> {
     pub partitions: &'a [PartitionId],
     /// The leader and replicas of each partition, for routing calls. May be outdated.
     pub committed_assignments: Option<&'a CommittedAssignments>,
+    /// The assignments as they are now. Only the counts use them.
+    pub actual_assignments: Option<&'a CommittedAssignments>,
+    pub counts: &'a mut Counts,
     /// Indexes of the nodes that accept connections.
     pub serving: Vec<usize>,
     /// Whether the faults are over.
@@ -116,13 +120,25 @@ pub enum ClientStep {
 impl ClientContext<'_> {
     /// Returns the index of the node to which a client sends calls
     /// for a partition. This is usually the partition's leader.
-    pub fn leader(&self, partition: PartitionId, rng: &mut Rng) -> usize {
+    pub fn leader(&mut self, partition: PartitionId, rng: &mut Rng) -> usize {
         let lost = !self.healing && self.config.features.lost_clients && rng.chance(50);
         let known = self
             .committed_assignments
             .and_then(|committed_assignments| committed_assignments.get(&partition))
             .filter(|_| !lost);
-        known.and_then(|a| a.leader).map_or_else(|| rng.index(self.config.nodes), index_of)
+        let known = known.and_then(|a| a.leader);
+        let node = known.map_or_else(|| rng.index(self.config.nodes), index_of);
+        if self.is_led_by_another(partition, node) {
+            self.counts.leaders_missed_by_chance += u64::from(lost);
+            self.counts.leaders_missed_by_old_views += u64::from(known.is_some());
+        }
+        node
+    }
+
+    /// Whether the partition has a leader, and that is not `node`.
+    pub fn is_led_by_another(&self, partition: PartitionId, node: usize) -> bool {
+        let leader = self.actual_assignments.and_then(|actual| actual.get(&partition)?.leader);
+        leader.is_some_and(|leader| leader != node_id(node))
     }
 
     /// Returns the indexes of the nodes that have replicas of the partition.
@@ -162,6 +178,10 @@ impl SimClient {
             ClientRole::Consumer(_) => context.healing,
             ClientRole::Auditor(_) => false,
         }
+    }
+
+    pub fn waits_for(&self, node: usize) -> bool {
+        self.links.get(&node).is_some_and(|link| !link.open.is_empty())
     }
 
     pub fn conn(&self, node: usize) -> Option<ConnId> {

@@ -68,6 +68,9 @@ impl SimConsumer {
             (WireCall::Read(read), WireAnswer::Read(Ok(said))) => {
                 let (_, next) = context.judge.on_read(open, read, &said, context.now, context.config)?;
                 self.records += next - read.offset.0;
+                if read.from_follower && context.is_led_by_another(read.partition, open.node) {
+                    context.counts.records_read_from_followers += next - read.offset.0;
+                }
                 if self.at == Some((read.partition, read.offset.0)) {
                     self.at = Some((read.partition, next));
                 }

@@ -6,7 +6,7 @@
 //! Nodes and their environment:
 //!
 //! - [`world`] simulates nodes with their shards, clients and faults. Each run is a [`cluster`], perhaps of one node.
-//! - [`config`] sets the sizes, speeds and faults of a run.
+//! - [`config`] sets the sizes, speeds and faults of a run. [`switches`] ties each of its switches to an effect.
 //! - [`disk`], [`conn`], [`links`] and [`net`] simulate disks, connections and the network.
 //! - [`node`] configures the shards of a node.
 //! - [`plane`] is the interface to a control plane.
@@ -62,6 +62,7 @@ pub mod run;
 pub mod saboteur;
 pub mod sent_batches;
 pub mod sequence_tracker;
+pub mod switches;
 pub mod trace;
 pub mod turn;
 pub mod wire;

@@ -19,6 +19,7 @@ use crate::rng::Rng;
 use crate::sent_batches::{NewBatchParams, OrderingLane};
 use crate::sequence_tracker::{OPEN_MAX, SequenceTracker};
 use crate::wire::{WireAnswer, WireCall};
+use crate::world::Counts;
 
 /// Maximum number of batches between two long pauses.
 const BURST_MAX: u64 = 12;
@@ -47,6 +48,8 @@ pub struct SimProducer {
     pub acked: u64,
     /// Number of append requests that were answered with an error.
     pub refused: u64,
+    /// The batches that were made for `acks=0`.
+    pub unanswered: Vec<Uid>,
 }
 
 impl SimProducer {
@@ -64,6 +67,7 @@ impl SimProducer {
             tracks: BTreeMap::new(),
             acked: 0,
             refused: 0,
+            unanswered: Vec::new(),
         }
     }
 
@@ -172,6 +176,7 @@ impl SimProducer {
             uids.push(uid);
             records.extend_from_slice(&batch);
         }
+        self.unanswered.extend(uids.iter().filter(|_| acks == Acks::None));
         let mut records = records.freeze();
         if features.damaged_batches && rng.chance(30) {
             // One damaged batch must make the node refuse the whole append.
@@ -223,6 +228,7 @@ impl SimProducer {
                     Ok(_) => self.acked += open.uids.len() as u64,
                     Err(_) => self.refused += 1,
                 }
+                self.count(open, result, context.counts);
                 if self.idempotent {
                     self.hear_idempotent(open, partition, result, context)
                 } else {
@@ -230,6 +236,23 @@ impl SimProducer {
                 }
             }
             (said, call) => Err(broken("wire", format!("{call:?} was answered with {said:?}"))),
+        }
+    }
+
+    fn count(&self, open: &OpenCall, result: Result<Offset, PartitionError>, counts: &mut Counts) {
+        if let Err(error) = result {
+            counts.damaged_batches_refused += u64::from(is_fault_of_batch(error));
+            return;
+        }
+        let batches = open.uids.len() as u64;
+        counts.multi_batch_appends += u64::from(batches > 1);
+        if !open.is_for_all() {
+            counts.batches_acked_by_the_leader += batches;
+        }
+        if self.idempotent {
+            counts.idempotent_batches_acked += batches;
+        } else {
+            counts.plain_batches_acked += batches;
         }
     }
 

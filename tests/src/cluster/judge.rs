@@ -74,6 +74,8 @@ pub struct ClusterCheckers {
     shrinks: u64,
     expansions: u64,
     follower_reads: u64,
+    replicas_moved: u64,
+    commits_without_a_member: u64,
     commentary: Option<Vec<String>>,
 }
 
@@ -363,6 +365,8 @@ impl Judge for ClusterCheckers {
         let leads_now = leads == Some(committed_assignments.leader_epoch);
         let excused = self.victim.filter(|&victim| victim != node || !leads_now);
         let quorum = self.quorums.get(&partition);
+        let lags_in_sync = log_end < committed && committed_assignments.isr.contains(&node);
+        self.commits_without_a_member += u64::from(lags_in_sync && quorum.is_some() && self.victim.is_none());
         // A member of the ISR that no quorum has counted may lack committed records, and have others in their place.
         let are_all_whole = quorum.is_none_or(|quorum| {
             quorum.wanted.is_none() && quorum.assured >= committed_assignments.isr.len() + quorum.elr.len()
@@ -417,6 +421,7 @@ impl Judge for ClusterCheckers {
                 self.truncations.on_left(*id, gone);
                 self.maximal_isr.on_left(*id, gone);
                 self.survivors.on_left(*id, gone);
+                self.replicas_moved += 1;
             }
             self.maximal_isr.check(now, self.quorums.get(id), self.watermarks.committed(*id), self.victim)?;
             let before = known.map_or(now.isr.len(), |k| k.isr.len());
@@ -443,5 +448,7 @@ impl Judge for ClusterCheckers {
         counts.shrinks = self.shrinks;
         counts.expansions = self.expansions;
         counts.follower_reads = self.follower_reads;
+        counts.replicas_moved = self.replicas_moved;
+        counts.commits_without_a_member = self.commits_without_a_member;
     }
 }

@@ -45,6 +45,17 @@ pub enum Plot {
     NewDisk,
 }
 
+impl Plot {
+    /// Each plot, with its share of the seeds.
+    pub const WEIGHTS: [(Self, usize); 5] = [
+        (Self::Maintenance, 5),
+        (Self::Death, 4),
+        (Self::ColdStart, 2),
+        (Self::Zones, 1),
+        (Self::NewDisk, 1),
+    ];
+}
+
 /// Each `usize` is the index of a node.
 #[derive(Clone, Debug)]
 pub enum OperatorStep {
@@ -93,8 +104,7 @@ pub fn is_users_seed(seed: u64) -> bool {
 
 pub fn of_seed(seed: u64, features: Features) -> Config {
     let (r, ms) = (&mut Rng::new(seed, "users", 0), Duration::from_millis);
-    let plots = [[Plot::Maintenance; 5].as_slice(), &[Plot::Death; 4], &[Plot::ColdStart; 2]].concat();
-    let plot = *r.pick(&[plots, vec![Plot::Zones, Plot::NewDisk]].concat());
+    let plot = *r.pick(&Plot::WEIGHTS.map(|(plot, weight)| vec![plot; weight]).concat());
     let has_faults = matches!(plot, Plot::Maintenance | Plot::Death | Plot::ColdStart) && r.chance(400);
     let features = draw_features(plot, has_faults, features, r);
     let mut users = UsersScenario::draw(plot, plot == Plot::Maintenance && !has_faults, r);

@@ -17,6 +17,7 @@ use highwater_shards::log::disk::{
 };
 
 use crate::rng::Rng;
+use crate::world::Counts;
 use highwater_shards::log::precheck;
 
 mod aside;
@@ -168,6 +169,10 @@ enum SimDiskOp {
 pub struct SimDisk {
     config: DiskConfig,
     pub faults: DiskFaults,
+    /// What the faults and the size of the journal's files have done to operations.
+    pub counts: Counts,
+    /// The file and the position of the last write to the journal in this incarnation.
+    last_write: Option<(FileNo, u64)>,
     journals: BTreeMap<FileNo, SharedSectorFile>,
     /// Journal files that are read-only because the running process has hard-linked them as segments.
     /// A file leaves this set when its segment is removed and the journal reuses the file.
@@ -196,6 +201,8 @@ impl SimDisk {
         Self {
             config,
             faults: DiskFaults::default(),
+            counts: Counts::default(),
+            last_write: None,
             journals: BTreeMap::new(),
             adopted: BTreeSet::new(),
             is_rotten: false,
@@ -248,6 +255,11 @@ impl SimDisk {
         };
         if self.in_flight.contains_key(&no) {
             return Err(format!("{no:?} is given while an operation of that number is in flight"));
+        }
+        if let DiskOp::Write { file, position, .. } = op
+            && let Some((last_file, last_position)) = self.last_write.replace((file, position))
+        {
+            self.counts.small_files_filled += u64::from(file > last_file && last_position < 256 * 1024);
         }
         let flying = match op {
             DiskOp::List { .. } => SimDiskOp::List,
@@ -337,6 +349,7 @@ impl SimDisk {
         };
         self.in_flight.insert(no, flying);
         let factor = self.faults.slow.max(1);
+        self.counts.disk_ops_slowed += u64::from(factor > 1);
         Ok((no, self.rng.tailed(&usual) * factor))
     }
 
@@ -595,12 +608,13 @@ impl SimDisk {
         }
     }
 
-    fn room(&self) -> Result<(), DiskError> {
+    fn room(&mut self) -> Result<(), DiskError> {
+        self.counts.disk_ops_without_space += u64::from(self.faults.full);
         if self.faults.full { Err(DiskError::NoSpace) } else { Ok(()) }
     }
 
     fn write_works(&mut self) -> Result<(), DiskError> {
-        works(&mut self.faults.fail_next_write)
+        works(&mut self.faults.fail_next_write).inspect_err(|_| self.counts.disk_ops_failed += 1)
     }
 
     fn sync_works(&mut self) -> Result<(), DiskError> {
@@ -610,6 +624,7 @@ impl SimDisk {
     fn read_works(&mut self) -> Result<(), DiskError> {
         let spares_bytes = self.faults.spares_bytes;
         works(&mut self.faults.fail_next_read)
+            .inspect_err(|_| self.counts.disk_ops_failed += 1)
             .map_err(|error| if spares_bytes { DiskError::Io(12) } else { error })
     }
 
@@ -663,6 +678,7 @@ impl SimDisk {
 
     /// Ends the process that uses the disk. Its operations in flight take effect fully, partly or not at all.
     pub fn crash(&mut self, crash: CrashKind) {
+        self.last_write = None;
         let odds = CrashOdds::draw(&mut self.rng);
         for flying in std::mem::take(&mut self.in_flight).into_values() {
             self.half_do(odds, flying);

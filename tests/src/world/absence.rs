@@ -67,6 +67,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         // An operator's other moves, or the faults, may keep this one from ending.
         let is_overdue = self.now > absence.rests_until + Duration::from_secs(2);
         let is_due = self.now >= absence.rests_until && (has_moved || is_overdue);
+        let has_left = absence.target == replicas && !self.net.node(absence.node).up;
+        self.counts.moves_during_absences += u64::from(is_due && has_left);
         if self.phase != WorldPhase::Faults || (is_due && absence.moves_left == 0) {
             let stay = replicas.iter().copied().filter(|&node| node != away).take(2);
             let mut back: Vec<NodeId> = stay.chain([away]).collect();

@@ -90,6 +90,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             return;
         }
         let bytes = c.take(socket_bytes, &mut self.rngs.net);
+        self.counts.sends_to_paused_clients += u64::from(!c.reading);
         let reason = c.outbox.flushed_for_close();
         self.deliver_client(id, ClientInput::Sent { conn: id, bytes });
         if let Some(reason) = reason {
@@ -148,6 +149,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
             ClientAction::Disconnect(node) => {
                 if let Some(id) = self.clients[client].conn(node) {
+                    self.counts.requests_abandoned += u64::from(self.clients[client].waits_for(node));
                     self.client_conn(id).abandoned = true;
                     self.send_up(id, ClientSend::Close);
                     self.clients[client].disconnected(node);

@@ -112,5 +112,83 @@ counts! {
     moves_of_the_balancer,
     streams_at_the_end,
     replicas_on_the_fullest_shard,
-    replicas_on_the_emptiest_shard,
+    replicas_on_the_emptiest_shard;
+
+    /// Crashes that fall between two inputs or outputs of shards, as those of `kill` and `power_loss` do.
+    kills_between_events,
+    power_losses_between_events,
+    /// Times that several running nodes lost power at once.
+    blackouts,
+    /// Times that three or more random faults began at once.
+    storms,
+    turns_delayed_by_pauses,
+    turns_delayed_by_stalls,
+    /// Open connections between shards that a cut has silenced.
+    links_cut_one_way,
+    links_cut_both_ways,
+    links_cut_by_isolation,
+    nodes_cut_from_the_controller,
+    /// Sends between shards that took longer because of a slow link.
+    sends_delayed,
+    streams_without_credit,
+    disk_ops_slowed,
+    disk_ops_without_space,
+    disk_ops_failed,
+    /// Journal files that were left for the next one within their first 256 KiB.
+    small_files_filled,
+    /// Restarts with an older copy of the node's database. They count as damage too.
+    older_databases,
+    controllers_replaced,
+    /// Replicas that a move has taken from their node.
+    replicas_moved,
+    moves_during_absences,
+    /// Leads that reached the successor whom a recurring relief had named.
+    leaders_relieved,
+    /// Times that a leader was seen with committed records that it had not flushed.
+    unflushed_commits,
+    /// Times that a member of the ISR was seen without records that a quorum had committed.
+    commits_without_a_member,
+    /// Connections that a client closed while it waited for an answer.
+    requests_abandoned,
+    /// Times that a client took another node for the leader.
+    leaders_missed_by_chance,
+    leaders_missed_by_old_views,
+    sends_to_paused_clients,
+    batches_acked_by_the_leader,
+    plain_batches_acked,
+    idempotent_batches_acked,
+    /// Batches with `acks=0` that were found in the log.
+    unanswered_batches_stored,
+    multi_batch_appends,
+    damaged_batches_refused,
+    records_read_from_followers,
+    /// Changes of the metadata that have reached a replica while it led.
+    leaders_unassigned,
+    epochs_bumped,
+    leaders_taken,
+    minimums_raised,
+    silent_replicas_added,
+    stale_deltas,
+    writes_aborted,
+    foreign_aborts,
+    /// Leaders that were replaced within their lease, and could not hear of it.
+    leaders_deposed,
+    /// The same for leaders of queues, whose successors then finish their jobs.
+    queue_leaders_outrun,
+    /// Loads of the applications that got on while a node stayed down.
+    loads_without_a_node,
+    messages_lost,
+    skewed_clock_reads,
+    bucket_requests_failed,
+    unclean_elections,
+    /// What the operator of a users' cluster has brought about.
+    late_joins,
+    files_changed,
+    drains,
+    tiered_topics,
+    nodes_switched_off,
+    cold_starts,
+    /// Zones that failed while another one was down and fenced.
+    second_zones_lost,
+    new_disks,
 }

@@ -97,7 +97,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let stored = |world: &Self| world.plane.homes(node).map(|homes| (homes.placed, homes.arrivals));
         let before = stored(self);
         self.plane.down(node);
-        self.counts.damages += u64::from(stored(self) != before);
+        let is_older = stored(self) != before;
+        self.counts.older_databases += u64::from(is_older);
+        self.counts.damages += u64::from(is_older);
     }
 
     pub(super) fn repair_stats(&self, node: usize) -> impl Iterator<Item = RepairStats> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use highwater_shards::ids::{ConnId, Offset, PartitionId, ShardId};
+use highwater_shards::ids::{ConnId, NodeId, Offset, PartitionId, ShardId};
 
 use super::{ConnEndpoint, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
 use crate::checkers::CheckResult;
@@ -153,6 +153,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         // After several faults at once, the next ones come later. Otherwise the cluster would never recover.
         let rest = u32::try_from(count).expect("few");
         self.after(next * rest, WorldEvent::Fault);
+        let mut begun = 0;
         for _ in 0..count {
             if kinds.is_empty() {
                 return Ok(());
@@ -164,6 +165,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 matches!(fault, SimFault::Crash(..) | SimFault::FailWrite(..) | SimFault::FailRead(..));
             if !loses_memory || self.may_lose_memory() {
                 self.inflict(fault)?;
+                begun += 1;
+                self.counts.storms += u64::from(begun == 3);
             }
         }
         Ok(())
@@ -246,11 +249,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 }
             }
             SimFault::Blackout => {
+                let before = self.counts.power_losses;
                 for node in 0..self.config.nodes {
                     if self.net.node(node).up && self.rngs.fault.chance(900) {
                         self.crash(node, CrashKind::Power);
                     }
                 }
+                self.counts.blackouts += u64::from(self.counts.power_losses > before + 1);
             }
             // A node cannot stop cleanly while its disk stands still.
             SimFault::Stop(node) => {
@@ -276,6 +281,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 for (from, to) in self.ways(fault) {
                     self.net.cut(from, to);
                     self.links_fall_silent(from, to);
+                    self.count_cut(fault, from, to);
                 }
                 self.after(lasts, WorldEvent::Undo(fault));
             }
@@ -370,6 +376,24 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         Ok(())
     }
 
+    /// Counts what has stopped because `fault` has cut the path from one node to another.
+    fn count_cut(&mut self, fault: SimFault, from: usize, to: usize) {
+        if self.net.is_open(from, to) {
+            return;
+        }
+        let links = self.open_links_between(from, to);
+        let is_of_controller = from.max(to) == self.net.controller();
+        match fault {
+            SimFault::Isolate { .. } => self.counts.links_cut_by_isolation += links,
+            _ if is_of_controller => {
+                self.counts.nodes_cut_from_the_controller += u64::from(self.net.node(from.min(to)).up);
+            }
+            SimFault::Cut(..) if self.net.is_open(to, from) => self.counts.links_cut_one_way += links,
+            SimFault::CutBoth(..) if !self.net.is_open(to, from) => self.counts.links_cut_both_ways += links,
+            _ => {}
+        }
+    }
+
     /// Records that a fault has begun, for the statistics on overlapping faults. `lasts` is the fault's duration.
     /// All network partitions count as one kind of fault.
     pub(super) fn goes_on(&mut self, kind: SimFaultKind, lasts: Duration) {
@@ -382,8 +406,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         }
     }
 
-    /// Moves leadership away from a node. Each partition goes to the next node in its replica list, if in sync.
-    pub(super) fn relieve(&mut self, node: usize) -> CheckResult {
+    /// Returns each partition that the node leads, with the next node in its replica list.
+    pub(super) fn successors_of(&self, node: usize) -> Vec<(PartitionId, NodeId)> {
         let led = self
             .plane
             .committed_assignments()
@@ -394,10 +418,14 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             let own = now.replicas.iter().position(|&n| n == node_id(node)).unwrap_or_default();
             (id, now.replicas[(own + 1) % now.replicas.len()])
         });
-        let next: Vec<_> = next.collect();
+        next.collect()
+    }
+
+    /// Moves each partition's leadership to the node that is listed with it, if that is in sync.
+    pub(super) fn relieve(&mut self, next: &[(PartitionId, NodeId)]) -> CheckResult {
         self.counts.moves += 1;
         self.with_plane(|plane, cx| {
-            plane.hand_over(&next, cx);
+            plane.hand_over(next, cx);
             Ok(())
         })
     }
@@ -410,7 +438,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let next = self.rngs.fault.between(every.start, every.end);
         self.after(next, WorldEvent::RelieveAny);
         let node = self.rngs.fault.index(self.config.nodes);
-        self.relieve(node)
+        let next = self.successors_of(node);
+        self.successors = next.iter().copied().filter(|(_, to)| *to != node_id(node)).collect();
+        self.relieve(&next)
     }
 
     /// Moves the leadership of some partitions to the in-sync replica with the shortest log, while the network is slow.

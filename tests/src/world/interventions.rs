@@ -76,6 +76,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 self.net.node_mut(node).is_kept_down = true;
                 if self.net.node(node).up {
                     self.crash(node, CrashKind::Power);
+                    self.counts.nodes_switched_off += 1;
+                    self.counts.cold_starts +=
+                        u64::from((0..self.config.nodes).all(|n| !self.net.node(n).up));
                 }
             }
             Intervention::Stop(node) => return self.stop(node),
@@ -84,6 +87,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 if has_new_disk {
                     self.nodes[node] = SimNode::new(node, &self.config);
                     self.plane.replace_disk(node);
+                    self.counts.new_disks += 1;
                 }
                 self.net.node_mut(node).is_kept_down = false;
                 self.after(Duration::ZERO, WorldEvent::Restart(node));

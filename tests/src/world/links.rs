@@ -33,6 +33,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.links.iter().filter(|link| link.ends.iter().all(is_open)).count() as u64
     }
 
+    pub(super) fn open_links_between(&self, a: usize, b: usize) -> u64 {
+        let has_end = |link: &SimLink, node| link.ends.iter().any(|end| end.open && end.node == node);
+        self.links.iter().filter(|link| has_end(link, a) && has_end(link, b)).count() as u64
+    }
+
     fn both_ways(&self, a: usize, b: usize) -> bool {
         self.net.is_open(a, b) && self.net.is_open(b, a)
     }
@@ -164,13 +169,15 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     pub(super) fn on_link_take(&mut self, link: usize, side: LinkSide) {
         let socket_bytes = self.config.socket_bytes;
         let (from, to) = (self.links[link].ends[side].node, self.links[link].ends[1 - side].node);
-        let arrives = self.now + self.rngs.net.tailed(&self.config.streams) + self.net.lag(from, to);
+        let lag = self.net.lag(from, to);
+        let arrives = self.now + self.rngs.net.tailed(&self.config.streams) + lag;
         let end = &mut self.links[link].ends[side];
         end.taking = false;
         if !end.can_take(socket_bytes) {
             return;
         }
         let bytes = end.take(socket_bytes, arrives, &mut self.rngs.net);
+        self.counts.sends_delayed += u64::from(!lag.is_zero());
         let (node, shard, conn, reason) = (end.node, end.shard, end.conn, end.outbox.flushed_for_close());
         self.deliver(node, shard, TurnInput::Input(Input::Peer(PeerInput::Sent { conn, bytes })));
         if let Some(reason) = reason {

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use highwater_shards::front::Front;
 use highwater_shards::handoff::ShardPlacements;
-use highwater_shards::ids::{ConnId, PartitionId, ShardId};
+use highwater_shards::ids::{ConnId, NodeId, PartitionId, ShardId};
 use highwater_shards::log::disk::OpNo;
 use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::mail::ShardMail;
@@ -39,6 +39,7 @@ use crate::client::{ClientAction, ClientContext, ClientRole, SimClient};
 use crate::config::Config;
 use crate::conn::{ClientSend, SimConn};
 use crate::consumer::SimConsumer;
+use crate::disk::CrashKind;
 use crate::event_queue::EventQueue;
 use crate::judge::Judge;
 use crate::links::{LinkSide, SimLink};
@@ -204,6 +205,8 @@ pub struct SimWorld<B: SimNodeBuilder> {
     counts: Counts,
     /// When the latest fault of each kind ends.
     going_on: BTreeMap<SimFaultKind, Instant>,
+    /// The successors that the last recurring relief has named, until they lead.
+    successors: Vec<(PartitionId, NodeId)>,
     triggers: FaultTriggers,
     absence: Option<NodeAbsence>,
     phase: WorldPhase,
@@ -253,6 +256,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             judge,
             counts: Counts { seeds: 1, ..Counts::default() },
             going_on: BTreeMap::new(),
+            successors: Vec::new(),
             triggers: FaultTriggers::new(&config),
             absence: None,
             phase: WorldPhase::Faults,
@@ -318,11 +322,14 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.judge.count(&mut self.counts);
         self.plane.count(&mut self.counts);
         self.count_spread();
+        self.nodes.iter().flat_map(|node| &node.hosts).for_each(|host| self.counts.add(&host.disk.counts));
         for client in &self.clients {
             match &client.role {
                 ClientRole::Producer(p) => {
                     self.counts.acked_batches += p.acked;
                     self.counts.refused_appends += p.refused;
+                    let stored = p.unanswered.iter().filter(|uid| self.judge.is_in_log(**uid));
+                    self.counts.unanswered_batches_stored += stored.count() as u64;
                 }
                 ClientRole::Consumer(c) => self.counts.records_read += c.records,
                 ClientRole::Auditor(a) => self.counts.records_audited += a.records,
@@ -378,6 +385,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         }
         for node in 0..self.nodes.len() {
             if let Some(crash) = self.scheduled_crash_of(node).filter(|_| self.net.node(node).up) {
+                self.counts.kills_between_events += u64::from(crash == CrashKind::Kill);
+                self.counts.power_losses_between_events += u64::from(crash == CrashKind::Power);
                 self.crash(node, crash);
             }
         }
@@ -435,7 +444,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                     return Err(broken(liveness::NAME, "a node did not stop by the deadline"));
                 }
             }
-            WorldEvent::Relieve(node) => return self.relieve(node),
+            WorldEvent::Relieve(node) => return self.relieve(&self.successors_of(node)),
             WorldEvent::RelieveAny => return self.relieve_any(),
             WorldEvent::HandOver => return self.hand_over(),
             WorldEvent::TakeDown(node) => self.take_down(node),
@@ -488,6 +497,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if self.plane.take_changed() {
             if let Some(committed_assignments) = self.plane.committed_assignments() {
                 self.judge.on_committed_assignment(committed_assignments)?;
+                let leads = |(id, node): &mut (PartitionId, NodeId)| {
+                    committed_assignments.get(id).is_some_and(|now| now.leader == Some(*node))
+                };
+                self.counts.leaders_relieved += self.successors.extract_if(.., leads).count() as u64;
             }
             self.partitions.clear();
             self.partitions.extend(self.plane.partitions(&self.config));
@@ -545,6 +558,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             } else {
                 self.plane.committed_assignments()
             },
+            actual_assignments: self.plane.committed_assignments(),
+            counts: &mut self.counts,
             serving,
             healing: self.phase != WorldPhase::Faults,
             judge: &mut self.judge,

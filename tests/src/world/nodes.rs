@@ -1,12 +1,12 @@
 //! Runs the shards of the nodes, carries out their outputs, and starts and ends nodes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_shards::ids::{ConnId, ShardId};
+use highwater_shards::ids::{ConnId, LeaderEpoch, PartitionId, Revision, ShardId};
 use highwater_shards::log::storage::claims::check_homes;
-use highwater_shards::mail::{FromControl, ShardMail, ToControl};
+use highwater_shards::mail::{Assignment, FromControl, ShardMail, ToControl};
 use highwater_shards::shard::{FatalReason, Input, Machine, Output};
 use highwater_shards::time::Instant;
 
@@ -39,6 +39,10 @@ pub(super) struct SimCore<B: SimNodeBuilder> {
     /// Generation number of the current timeout. Timeout events with an older number are ignored.
     timeout_number: u64,
     pub stalled_until: Instant,
+    /// The newest revision of the metadata that has reached the shard in this incarnation.
+    revision: Revision,
+    /// The partitions that the shard leads by that revision.
+    led: BTreeMap<PartitionId, LeaderEpoch>,
     pub from_control: FifoLane,
     to_control: FifoLane,
     /// Messages on their way from the shard to the control core.
@@ -79,6 +83,8 @@ impl<B: SimNodeBuilder> SimNode<B> {
             timeout: None,
             timeout_number: 0,
             stalled_until: Instant::ZERO,
+            revision: Revision::default(),
+            led: BTreeMap::new(),
             from_control: FifoLane::default(),
             to_control: FifoLane::default(),
             to_control_queue: VecDeque::new(),
@@ -138,6 +144,8 @@ impl<B: SimNodeBuilder> SimNode<B> {
             host.timeout = None;
             host.timeout_number += 1;
             host.stalled_until = Instant::ZERO;
+            host.revision = Revision::default();
+            host.led.clear();
             host.disk.faults.fail_next_write = false;
             host.disk.faults.fail_next_read = false;
             host.disk.crash(crash);
@@ -178,7 +186,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             SimShardEvent::Disk(op) => TurnInput::Disk(op),
             SimShardEvent::Mail(mail) => TurnInput::Input(Input::Mail(mail)),
             SimShardEvent::FromControl(from_control) => {
-                if let FromControl::Delta { assign, .. } = &from_control {
+                if let FromControl::Delta { revision, assign, unassign, .. } = &from_control {
+                    self.count_delta(node, shard, *revision, assign, unassign);
                     self.judge.on_assigned(node, self.net.node(node).incarnation, assign)?;
                 }
                 TurnInput::Input(Input::Control(from_control))
@@ -186,6 +195,34 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         };
         self.deliver(node, shard, item);
         Ok(())
+    }
+
+    /// Counts what a delta of the metadata does to the replicas that a shard leads.
+    fn count_delta(
+        &mut self,
+        node: usize,
+        shard: ShardId,
+        revision: Revision,
+        assign: &[Assignment],
+        unassign: &[PartitionId],
+    ) {
+        let host = &mut self.nodes[node].hosts[usize::from(shard.0)];
+        let unassigns_a_leader = unassign.iter().any(|partition| host.led.contains_key(partition));
+        if revision <= host.revision {
+            self.counts.stale_deltas += u64::from(unassigns_a_leader);
+            return;
+        }
+        host.revision = revision;
+        self.counts.leaders_unassigned += u64::from(unassigns_a_leader);
+        host.led.retain(|partition, _| !unassign.contains(partition));
+        for new in assign {
+            let before = host.led.remove(&new.partition);
+            if new.leader == Some(node_id(node)) {
+                host.led.insert(new.partition, new.leader_epoch);
+                self.counts.epochs_bumped += u64::from(before.is_some_and(|epoch| epoch < new.leader_epoch));
+            }
+            self.counts.leaders_taken += u64::from(before.is_some() && new.leader.is_none());
+        }
     }
 
     pub(super) fn deliver(&mut self, node: usize, shard: ShardId, item: TurnInput<FrontOf<B>>) {
@@ -200,6 +237,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let host = self.host(node, shard);
         if !std::mem::replace(&mut host.waking, true) {
             let at = (now + delay).max(host.stalled_until).max(paused_until);
+            let (is_stalled, is_delayed) = (at == host.stalled_until, at > now + delay);
+            self.counts.turns_delayed_by_stalls += u64::from(is_delayed && is_stalled);
+            self.counts.turns_delayed_by_pauses += u64::from(is_delayed && at == paused_until);
             self.queue.push(at, WorldEvent::Shard(node, shard, incarnation, SimShardEvent::Wake));
         }
     }
@@ -236,6 +276,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let Some(machine) = machine.and_then(B::as_real_shard) else { return Ok(()) };
         for &partition in &self.watched {
             if let Some(look) = machine.look(partition) {
+                self.counts.unflushed_commits +=
+                    u64::from(look.leads.is_some() && look.high_watermark > look.flushed_end);
                 self.judge
                     .on_look(node, incarnation, partition, &look, &|at| machine.epoch_of(partition, at))?;
             }
@@ -394,6 +436,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         process.uptime = clocks::uptime(self.config.seed, node, process.incarnation);
         process.paused_until = self.now;
         let incarnation = process.incarnation;
+        let is_late = self.config.users.as_ref().is_some_and(|users| node >= users.early);
+        self.counts.late_joins += u64::from(is_late && incarnation == 1 && self.now > Instant::ZERO);
         self.counts.incarnations += 1;
         self.trace.note(self.now, &format!("node {} starts, life {incarnation}", node_id(node)));
         self.judge.on_start(node, incarnation);

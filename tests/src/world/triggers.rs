@@ -88,6 +88,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// Handles a mark of a shard, or with `None` of the node's control plane.
     pub(super) fn on_mark(&mut self, node: usize, shard: Option<ShardId>, mark: RareBranch) {
         self.triggers.reached.insert(mark);
+        self.counts.streams_without_credit += u64::from(mark == RareBranch::CreditRunsOut);
         self.judge.on_mark(node, mark);
         self.trace.mark(self.now, node_id(node), mark);
         let may_fail = self.phase == WorldPhase::Faults && self.now >= self.faults_from;

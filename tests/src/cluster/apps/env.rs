@@ -50,6 +50,8 @@ pub struct TaskEnv {
     /// The committed metadata, and what each node has applied of it.
     pub newest: RefCell<Arc<Image>>,
     pub images: RefCell<Vec<Arc<Image>>>,
+    /// When each node's lease ends, by its own clock.
+    pub leases: RefCell<BTreeMap<usize, Instant>>,
     pub has_faults: Cell<bool>,
     /// Without faults, clients begin new work until this time.
     pub load_until: Cell<Instant>,
@@ -74,6 +76,7 @@ impl TaskEnv {
             net: SimNet::new(config.nodes).into(),
             newest,
             images: RefCell::new((0..config.nodes).map(|_| Arc::default()).collect()),
+            leases: RefCell::default(),
             has_faults: true.into(),
             load_until,
             is_traced,
@@ -208,6 +211,16 @@ impl TaskEnv {
         self.image().partition(partition)?.leader.map(index_of)
     }
 
+    /// Whether the partition has another leader, while `node` still leads within its lease and cannot hear of that.
+    pub fn is_deposed(&self, partition: PartitionId, node: usize) -> bool {
+        let net = self.net.borrow();
+        let has_lease =
+            self.leases.borrow().get(&node).is_some_and(|until| net.clock(node, self.now()) < *until);
+        let own_view = self.image_of(node).partition(partition).and_then(|state| state.leader).map(index_of);
+        let is_replaced = self.leader(partition).is_some_and(|leader| leader != node);
+        is_replaced && own_view == Some(node) && has_lease && !net.is_open(net.controller(), node)
+    }
+
     pub fn is_up(&self, node: usize) -> bool {
         self.net.borrow().node(node).up
     }
@@ -272,8 +285,10 @@ impl TaskEnv {
             self.rest(0..2500).await;
         }
         self.sleep(self.latency(from, to)).await;
-        from.zip(to).is_none_or(|(from, to)| self.net.borrow().is_open(from, to))
-            && !(is_unsteady && self.strikes(15))
+        let is_open = from.zip(to).is_none_or(|(from, to)| self.net.borrow().is_open(from, to));
+        let is_lost = is_open && is_unsteady && self.strikes(15);
+        self.counts().messages_lost += u64::from(is_lost);
+        is_open && !is_lost
     }
 
     /// Sends an operation from a node or a client to the replica on `node`. `witness` sees the answer as it leaves there.

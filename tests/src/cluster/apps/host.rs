@@ -34,8 +34,9 @@ struct HostNode {
     apps: Rc<Workloads>,
     node: usize,
     process: ProcessState,
-    /// The node's wall clock at the start of the run.
+    /// The true time at the start of the run, and how far the node's wall clock is ahead.
     date_ms: i64,
+    skew_ms: i64,
     clock: Cell<Instant>,
     mail: RefCell<Vec<VecDeque<HostMail>>>,
     /// Opens the real links to other nodes, in a run with handles.
@@ -50,13 +51,13 @@ pub fn hosts(
     links: Option<Handles>,
 ) -> Vec<BoxedHost<SimFront>> {
     let (config, shards) = (&apps.env.config, apps.env.config.shards[node]);
-    let date_ms = clocks::date_ms(config.seed) + apps.env.skew_ms(node);
     let mail = RefCell::new((0..shards).map(|_| VecDeque::new()).collect());
     let shared = Rc::new(HostNode {
         apps: Rc::clone(apps),
         node,
         process,
-        date_ms,
+        date_ms: clocks::date_ms(config.seed),
+        skew_ms: apps.env.skew_ms(node),
         clock: Cell::default(),
         mail,
         links,
@@ -207,7 +208,9 @@ impl HostDriver for SimDriver {
 
     fn wall_ms(&self) -> i64 {
         let ProcessState { born, uptime, .. } = self.0.process;
+        self.0.apps.env.counts().skewed_clock_reads += u64::from(self.0.skew_ms > 0);
         self.0.date_ms
+            + self.0.skew_ms
             + self.0.apps.services.jump_ms(self.0.node)
             + clocks::wall_ms(born + self.now().since(Instant::ZERO + uptime))
     }

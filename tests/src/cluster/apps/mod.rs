@@ -64,6 +64,10 @@ async fn when(is_on: bool, task: impl Future<Output = ()>) {
     }
 }
 
+fn work_done(counts: &Counts) -> u64 {
+    counts.service_answers + counts.jobs_delivered + counts.bucket_reads + counts.handle_records_acked
+}
+
 impl Workloads {
     async fn direct(self: Rc<Self>) {
         let (env, on) = (&self.env, self.env.config.apps);
@@ -90,7 +94,10 @@ impl Workloads {
             let node = env.any_node();
             env.take_down(node).await;
             env.load_until.set(env.now() + 2 * env.config.session + 500 * MS);
+            let before = work_done(&env.counts());
             self.load().await;
+            let has_got_on = work_done(&env.counts()) > before;
+            env.counts().loads_without_a_node += u64::from(has_got_on && !env.is_up(node));
             env.bring_back(node).await;
         }
         join_all(self.mirror.iter().map(MirrorLoad::audit)).await;
@@ -182,6 +189,7 @@ impl Apps {
         let env = &self.all.env;
         self.all.handles.iter().for_each(|handles| handles.programs.on_down(node));
         env.executor.kill(Some(node));
+        env.leases.borrow_mut().remove(&node);
         self.on_applied(node, &Arc::default());
         env.answers.borrow_mut().retain(|(of, _), _| *of != node);
         env.replies.borrow_mut().retain(|(of, _), _| *of != node);
@@ -199,6 +207,10 @@ impl Apps {
         if let Some(handles) = self.all.handles.as_ref().filter(|_| !Arc::ptr_eq(&old, image)) {
             handles.programs.on_applied(node, image);
         }
+    }
+
+    pub fn on_lease(&self, node: usize, until: Instant) {
+        self.all.env.leases.borrow_mut().insert(node, until);
     }
 
     pub fn on_answer(&self, node: usize, shard: ShardId, (conn, token): (ConnId, Token), answer: Answer) {

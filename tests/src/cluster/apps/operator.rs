@@ -103,6 +103,7 @@ pub async fn depose_one(env: &TaskEnv, partition: PartitionId, leader: usize) {
     env.intervene(Intervention::Fault(SimFault::Cut(controller, leader), lasts));
     elect_other_than(env, partition, leader).await;
     pass_lead(env, partition).await;
+    env.counts().leaders_deposed += u64::from(env.is_deposed(partition, leader));
 }
 
 /// From feature level 13 on, an election waits for the leader's own request, which one that is cut off cannot send.

@@ -493,6 +493,7 @@ impl QueueLoad {
         env.intervene(Intervention::Cut(controller, old, env.config.session));
         env.commit(elect(partition, new)?).await;
         pass_lead(env, partition).await;
+        env.counts().queue_leaders_outrun += u64::from(env.is_deposed(partition, old));
         env.rest(50..100).await;
         join(self.produce_batch(writer, partition), write(at_new)).await;
         env.within(lead, self.accept_all(at_new)).await;

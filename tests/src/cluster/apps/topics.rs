@@ -154,7 +154,8 @@ impl TopicWriter {
         let claim = TransactionClaim { id: self.name.as_str().into(), adds: false };
         let offset = self.send(partition, Op::InTransaction(claim, Box::new(append(records)))).await?;
         if self.env.chance(500) {
-            self.end(producer, Outcome::Abort).await;
+            let has_ended = self.end(producer, Outcome::Abort).await;
+            self.env.counts().writes_aborted += u64::from(has_ended);
         } else {
             visibility.set(Visibility::Unknown);
             if self.end(producer, Outcome::Commit).await {
@@ -167,7 +168,8 @@ impl TopicWriter {
     /// Does what a transactional client does whose first batch is refused.
     pub async fn abort_in(&mut self, partition: PartitionId) {
         if let Some(producer) = self.begin(partition).await {
-            self.end(producer, Outcome::Abort).await;
+            let has_ended = self.end(producer, Outcome::Abort).await;
+            self.env.counts().foreign_aborts += u64::from(has_ended);
         }
     }
 

@@ -136,6 +136,7 @@ impl ControlPlanes {
 
     /// Gives the metadata log another leader, or none for a while.
     pub(super) fn disturb(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
+        let before = self.oracle.leader;
         if cx.rng.flip() {
             self.oracle.leader = None;
             self.elect_at = cx.now + cx.rng.between(Duration::ZERO, self.patience * 2);
@@ -143,6 +144,7 @@ impl ControlPlanes {
         } else {
             self.elect(cx);
         }
+        self.controllers_replaced += u64::from(before.is_some() && self.oracle.leader != before);
         Ok(())
     }
 }

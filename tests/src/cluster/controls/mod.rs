@@ -87,6 +87,7 @@ pub struct ControlPlanes {
     last_lease: u64,
     stops_before_registration: u64,
     handovers: u64,
+    controllers_replaced: u64,
     handoffs: HandoffWorkload,
     balancers: Balancers,
     groups: GroupWorkload,
@@ -227,6 +228,9 @@ impl ControlPlanes {
                         (&self.apps, &message)
                     {
                         apps.on_applied(node, view);
+                    }
+                    if let (Some(apps), FromControl::Lease { until }) = (&self.apps, &message) {
+                        apps.on_lease(node, *until);
                     }
                     if let (Some(plot), FromControl::Delta { assign, .. }) = (&mut self.plot, &message) {
                         plot.check_assigned(node, assign)?;
@@ -565,6 +569,7 @@ impl Plane<SimWire> for ControlPlanes {
             last_lease: 0,
             stops_before_registration: 0,
             handovers: 0,
+            controllers_replaced: 0,
             handoffs: HandoffWorkload::default(),
             balancers: Balancers::default(),
             groups: GroupWorkload::default(),
@@ -905,9 +910,12 @@ impl Plane<SimWire> for ControlPlanes {
             (counts.forced_removals, counts.refused_removals) = (plot.forced_removals, plot.refused_removals);
             counts.partitions_written_off = plot.written_off.len() as u64;
             counts.changes_of_voters = log.voter_changes;
+            counts.add(&plot.counts);
+            counts.tiered_topics = u64::from(self.oracle.newest().topic(plot::TIERED).is_some());
         }
         counts.rewound_batches_refused = self.transactions.rewound_batches_refused;
         counts.handovers = self.handovers;
+        counts.controllers_replaced = self.controllers_replaced;
         counts.handoffs = self.handoffs.done;
         counts.moves_of_the_balancer = self.balancers.checker.moves;
         counts.group_commits = self.groups.commits;

@@ -23,11 +23,12 @@ use crate::checkers::{CheckResult, Violation, placement};
 use crate::cluster::plane::ClusterCx;
 use crate::cluster::users::{NodeFile, OperatorStep, UsersScenario};
 use crate::cluster::{index_of, node_id};
-use crate::world::Intervention;
+use crate::world::{Counts, Intervention};
 
 pub(super) const OF_PLOT: LocalId = LocalId(1 << 60);
 /// The topic that takes all its settings from the files.
 pub(super) const INHERITING: TopicId = TopicId(1);
+pub(super) const TIERED: &str = "tiered";
 /// The operator repeats a request this often.
 const REPEAT: Duration = Duration::from_millis(500);
 
@@ -49,6 +50,7 @@ pub(super) struct PlotState {
     defaults: DefaultsChecker,
     pub forced_removals: u64,
     pub refused_removals: u64,
+    pub counts: Counts,
 }
 
 #[derive(Debug, Default)]
@@ -72,6 +74,7 @@ impl PlotState {
 
     /// Returns the file with which a node starts.
     pub fn read_file(&mut self, node: usize) -> NodeFile {
+        self.counts.files_changed += u64::from(self.files[node] != self.edited[node]);
         self.files[node] = self.edited[node];
         self.files[node]
     }
@@ -86,6 +89,8 @@ impl PlotState {
         // Until a node serves, the cluster may not know what its file says.
         let lacks_bucket = |node| self.served.contains(&node) && !self.files[index_of(node)].has_bucket;
         new.topics_changed_since(old).try_for_each(|topic| placement::check(topic, old, lacks_bucket))?;
+        let is_newly_drained = |node: &&NodeId| new.is_drained(**node) && !old.is_drained(**node);
+        self.counts.drains += new.nodes.keys().filter(is_newly_drained).count() as u64;
         self.registered.extend(new.nodes.keys());
         self.served.extend(new.nodes.keys().filter(|node| new.serves(**node)));
         if new.topic_count() > 0 {
@@ -171,6 +176,10 @@ impl ControlPlanes {
                 let zone = |first: usize| Vec::from_iter((first..cx.config.nodes).step_by(3));
                 let zones = (0..3).filter(|&first| cx.net.node(first).up).map(zone);
                 let most = zones.max_by_key(|zone| zone.iter().filter(|node| self.votes(**node)).count());
+                let (plot, image) = (self.plot.as_mut().expect("it has this step"), self.oracle.newest());
+                let is_first_lost =
+                    !plot.absent.is_empty() && !plot.absent.iter().any(|node| image.serves(*node));
+                plot.counts.second_zones_lost += u64::from(is_first_lost);
                 self.power_off(most.expect("two zones are on"), cx);
             }
             OperatorStep::Restart(node, file) => {
@@ -198,7 +207,7 @@ impl ControlPlanes {
                 let (files, absent) = (self.plot().files.clone(), self.plot().absent.clone());
                 let is_able = |node: usize| files[node].has_bucket && !absent.contains(&node_id(node));
                 let topic = NewTopic {
-                    name: "tiered".into(),
+                    name: TIERED.into(),
                     partitions: Some(3),
                     replication_factor: Some(
                         (0..files.len()).filter(|node| is_able(*node)).take(2).count() as u16

@@ -100,6 +100,10 @@ impl TierLoad {
     }
 
     pub fn on_committed(&self, before: &Image, after: &Image) {
+        let is_unclean = |image: &Image| {
+            image.topic(UNCLEAN).is_some_and(|topic| topic.partitions.iter().any(|state| state.recovering))
+        };
+        self.env.counts().unclean_elections += u64::from(is_unclean(after) && !is_unclean(before));
         let (SimBucket { histories, objects, decided, .. }, wall_ms) =
             (&mut *self.store.bucket.borrow_mut(), self.env.wall_ms());
         for partition in after.histories_changed_since(before) {

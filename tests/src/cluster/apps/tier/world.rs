@@ -124,7 +124,9 @@ impl TierWorld {
             });
         }
         env.rest(0..if self.strikes(20) { 800 } else { 3 }).await;
-        outcome.filter(|_| !self.strikes(15)).ok_or_else(|| Fault::Other("it does not answer".into()))
+        let outcome = outcome.filter(|_| !self.strikes(15));
+        env.counts().bucket_requests_failed += u64::from(outcome.is_none());
+        outcome.ok_or_else(|| Fault::Other("it does not answer".into()))
     }
 }
 
