@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use highwater_shards::mail::Durability;
-use highwater_sim::cluster::config::{
-    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, HANDLES_FROM, MIRROR_FROM, SWARM_FROM,
-};
+use highwater_sim::cluster::config::{self, HANDLES_FROM, MIRROR_FROM, SWARM_FROM};
 use highwater_sim::cluster::scenario::Scenario;
 use highwater_sim::cluster::users::USER_SEEDS;
 use highwater_sim::cluster::{self, ClusterBuilder};
@@ -14,7 +12,7 @@ use highwater_sim::disk::CrashKind;
 use highwater_sim::run::{NodeKind, RunParams};
 use highwater_sim::world::{Counts, RunOutcome, SimFault, SimWorld};
 
-use crate::{check_determinism, check_paths, share_of};
+use crate::{check_determinism, check_paths, in_parallel, share_of};
 
 #[test]
 fn a_seed_of_a_cluster_is_one_run() {
@@ -129,49 +127,8 @@ fn five_replicas_that_commit_by_quorum_go_on_when_any_two_nodes_go_at_once() {
 }
 
 #[test]
-fn the_seeds_that_found_bugs_in_repairs_pass() {
-    for (seed, bug) in [
-        (DAMAGE_FROM + 65, "followers that waited at a hole were not asked for another one"),
-        (DAMAGE_FROM + 161, "the batches behind a damaged frame could not be read"),
-        (DAMAGE_FROM + 192, "truncated batches came back from a damaged segment"),
-        (
-            DAMAGE_FROM + 490_000_009,
-            "a segment of another history ended within a batch, and was never repaired",
-        ),
-        (DAMAGE_FROM + 490_000_067, "an older copy of the database did not count as damage"),
-        (AIMED_FROM + 490_002_096, "a recopied follower kept its leader from dropping an uncommitted hole"),
-        (AIMED_FROM + 500_000_079, "a compaction from before a replica was added removed an abort marker"),
-        (
-            AIMED_FROM + 500_000_106,
-            "a repair brought aborted records into a log that was rebuilt without them",
-        ),
-        (
-            AIMED_FROM + 510_000_101,
-            "a follower whose log ended within a filler of its leader never caught up",
-        ),
-        (
-            AIMED_FROM + 520_000_036,
-            "a replica that had caught up stayed suspect as the only one after a move",
-        ),
-        (AIMED_FROM + 530_000_323, "a recopied segment counted as a repair if the leader changed meanwhile"),
-        (AIMED_FROM + 530_000_187, "a disk read that a deletion overtook skipped the deleted records"),
-        (FORGETTING_FROM + 16, "a follower entered the ISR with deleted records"),
-        (FORGETTING_FROM + 24, "a log without records lost its start in a crash"),
-        (SWARM_FROM + 20, "a leader set a batch aside for ever if the bucket's history ended within it"),
-        (SWARM_FROM + 2072, "a tiny window left no room to catch up, so moves took a batch in each turn"),
-        (SWARM_FROM + 200_068, "an emptied history skipped the records of an aborted upload"),
-        (FORGETTING_FROM + 540_000_008, "a stale leader's uncommitted hole kept all out of the ISR"),
-        (FORGETTING_FROM + 540_000_012, "a new leader with a full disk committed a part of a batch"),
-        (FORGETTING_FROM + 540_000_087, "a repair kept an aborted batch of an earlier file"),
-        (FORGETTING_FROM + 550_000_096, "a log that started anew took a lost batch's retry for a duplicate"),
-    ] {
-        assert_eq!(cluster::run(seed, false).violation, None, "{bug}");
-    }
-}
-
-#[test]
 fn clusters_keep_every_invariant_and_every_path_is_reached() {
-    let mut counts = Counts::default();
+    let mut jobs = Vec::new();
     for (name, seeds) in [
         ("plain", 60),
         ("groups", 20),
@@ -188,14 +145,15 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
         ("metadata", 12),
     ] {
         let first = Scenario::named(name).unwrap().first;
-        for seed in first..first + share_of(seeds) {
-            let job = RunParams { node: NodeKind::Cluster, ..RunParams::of_seed(seed) };
-            let outcome = job.run(false);
-            assert_eq!(outcome.violation, None, "{job}");
-            counts.add(&outcome.counts);
-        }
+        let job = |seed| RunParams { node: NodeKind::Cluster, ..RunParams::of_seed(seed) };
+        jobs.extend((first..first + share_of(seeds)).map(job));
     }
-    check_paths(counts.named());
+    let mut counts = Counts::default();
+    for (job, outcome) in jobs.iter().zip(in_parallel(&jobs, |job| job.run(false))) {
+        assert_eq!(outcome.violation, None, "{job}");
+        counts.add(&outcome.counts);
+    }
+    check_paths(counts.of_paths());
     let many = counts.seeds_with_three_faults_at_once;
     assert!(many * 10 >= counts.seeds, "a tenth of the seeds has three kinds of faults at once, not {many}");
 }

@@ -33,11 +33,6 @@ fn logs_keep_every_rule_and_every_path_is_reached() {
 }
 
 #[test]
-fn enlarged_journal_files_do_not_outrun_a_slow_removal() {
-    assert_eq!(logs::run(1_095_775_580, None, false).violation, None);
-}
-
-#[test]
 fn every_sabotage_of_a_logs_disk_is_caught() {
     for sabotage in LogSabotage::ALL {
         let caught = (0..SEEDS).find(|&seed| logs::run(seed, Some(sabotage), false).violation.is_some());

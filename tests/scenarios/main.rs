@@ -4,7 +4,7 @@
 //!
 //! - It runs only a tenth of the seeds in slow tests.
 //! - It tests only a tenth of the bugs that are deliberately injected into the Raft group.
-//! - It does not check which code paths the simulations have covered.
+//! - It does not check which code paths the simulations have covered, except for those of [`kept_seeds`].
 //!
 //! A release build runs everything. So does any build with `ALL_SEEDS=1`, which CI sets.
 
@@ -12,6 +12,7 @@ mod balancing;
 mod clusters;
 mod crashes;
 mod disks;
+mod kept_seeds;
 mod logs;
 mod planted_bugs;
 mod raft_sabotage;
@@ -19,6 +20,7 @@ mod rafts;
 mod seeds;
 
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 fn runs_all_seeds() -> bool {
     !cfg!(debug_assertions) || std::env::var_os("ALL_SEEDS").is_some()
@@ -27,6 +29,23 @@ fn runs_all_seeds() -> bool {
 /// Returns how many seeds to run, given the full count. Debug builds run a tenth, unless `ALL_SEEDS` is set.
 fn share_of(seeds: u64) -> u64 {
     if runs_all_seeds() { seeds } else { seeds.div_ceil(10) }
+}
+
+/// Runs the jobs on all cores, and returns their results in the order of the jobs.
+fn in_parallel<J: Sync, R: Send>(jobs: &[J], run: impl Fn(&J) -> R + Sync) -> Vec<R> {
+    let next = AtomicUsize::new(0);
+    let run_next = || {
+        let at = next.fetch_add(1, Ordering::Relaxed);
+        Some((at, run(jobs.get(at)?)))
+    };
+    let work = || Vec::from_iter(std::iter::from_fn(run_next));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut results: Vec<_> = std::thread::scope(|scope| {
+        let workers = Vec::from_iter((0..cores).map(|_| scope.spawn(work)));
+        workers.into_iter().flat_map(|worker| worker.join().expect("a job has failed")).collect()
+    });
+    results.sort_by_key(|(at, _)| *at);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 /// Asserts that each seed gives the same hash and counts twice, and that no two seeds give the same hash.
