@@ -18,7 +18,7 @@ use crate::{check_determinism, check_paths, in_parallel, share_of};
 fn a_seed_of_a_cluster_is_one_run() {
     let seeds = [0, SWARM_FROM, USER_SEEDS.start, HANDLES_FROM, MIRROR_FROM]
         .into_iter()
-        .flat_map(|first| first..first + 3);
+        .flat_map(|first| first..first + share_of(3));
     check_determinism(seeds, |seed| {
         let outcome = cluster::run(seed, false);
         (outcome.hash, outcome.counts)
