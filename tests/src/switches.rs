@@ -47,6 +47,10 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         outdated,
         balancing,
         users,
+        administers,
+        // The command line chooses these.
+        is_single_node: _,
+        speaks_kafka: _,
         // Only directed tests and the checkers need these.
         script: _,
         crash_at: _,
@@ -104,6 +108,7 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         Switch::new("aims", *aimed_marks > 0 && !absences, counts.aimed_faults),
         Switch::new("absences", *absences, counts.moves_during_absences),
         Switch::new("outdated", outdated.is_some(), reached(RareBranch::MajorityBegins)),
+        Switch::new("administers", *administers, counts.admin_requests_done),
         Switch::new("balancer", balancing.is_some(), counts.moves_of_the_balancer),
         Switch::new("queue_deposals", apps.deposals && apps.queues, counts.queue_leaders_outrun),
     ];

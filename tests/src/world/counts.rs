@@ -166,8 +166,6 @@ counts! {
     leaders_unassigned,
     epochs_bumped,
     leaders_taken,
-    minimums_raised,
-    silent_replicas_added,
     stale_deltas,
     writes_aborted,
     foreign_aborts,
