@@ -39,17 +39,15 @@ RULES = "rules"
 WORLDS = {
     "log": ("--node log", 1000),
     "raft": ("--node raft", 1000),
-    "cluster": ("--scenario plain", 2000),
+    "cluster": ("--scenario plain", 10_000),
     "aimed": ("--scenario aimed", 1000),
     "survivors": ("--scenario aimed --allow-loss", 1000),
     "balancing": ("--scenario balancing", 200),
-    **{name: (f"--scenario {name}", 2000) for name in ("groups", "damage", "quorum", "users", "metadata")},
+    "groups": ("--scenario groups", 4000),
+    **{name: (f"--scenario {name}", 2000) for name in ("damage", "quorum", "users", "metadata")},
     **{name: (f"--scenario {name}", 500) for name in ("transactions", "forgetting", "handles", "mirror")},
     **{name: (f"--scenario mixed --with {name}", 2000) for name in ("services", "queues", "bucket")},
 }
-# A search spends its time in these crates.
-OPTIMISED = "shards", "metadata", "control", "groups", "host", "queues", "services", "tier", "sim"
-OPTIMISATION = "opt-level=2", "debug-assertions=false"
 
 
 class Case(NamedTuple):
@@ -114,22 +112,22 @@ class Build:
 
     def __init__(self, worlds):
         built = TARGET / "planted"
-        self.source, self.simulator = built / "source", built / "debug/highwater-sim"
+        self.source, self.simulator = built / "source", built / "search/highwater-sim"
         with tempfile.TemporaryDirectory() as work:
             lay_source(patched_index(Path(work)), Path(work) / "source", self.source)
-        if not (built / "debug").exists() and (TARGET / "debug/deps").exists():
+        if not (built / "search").exists() and (TARGET / "debug/deps").exists():
             # The libraries are those of `cargo test`, and so are their features while a test is among the targets.
-            shutil.copytree(TARGET / "debug", built / "debug", ignore=lambda _, names: [name for name in names if is_ours(name)])
+            shutil.copytree(TARGET / "debug", built / "search", ignore=lambda _, names: [name for name in names if is_ours(name)])
         self.variables = os.environ | {"CARGO_TARGET_DIR": str(built), "PLANTED": ""}
         if worlds - {RULES}:
-            faster = [f"--config=profile.dev.package.highwater-{name}.{setting}" for name in OPTIMISED for setting in OPTIMISATION]
-            self.cargo("build", "--bin=highwater-sim", "--test=floors", *faster)
+            self.cargo("build", "--bin=highwater-sim", "--test=floors")
         if RULES in worlds:
-            messages = self.cargo("test", "--no-run", "--package=highwater-shards", "--lib", "--config=profile.dev.package.highwater-shards.opt-level=0")
+            quickly = [f"--config=profile.search.package.highwater-shards.{it}" for it in ("opt-level=0", "debug-assertions=true")]
+            messages = self.cargo("test", "--no-run", "--package=highwater-shards", "--lib", *quickly)
             self.rules = re.findall(r'"executable":"([^"]+)"', messages)[-1]
 
     def cargo(self, *words):
-        command = ["cargo", *words, "--locked", "--message-format=json-render-diagnostics"]
+        command = ["cargo", *words, "--locked", "--profile=search", "--message-format=json-render-diagnostics"]
         done = subprocess.run(command, cwd=self.source, env=self.variables, stdout=subprocess.PIPE, text=True, check=False)
         if done.returncode:
             sys.exit("FAILED  the source does not build with the planted bugs: the compiler's errors show where")
