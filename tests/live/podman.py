@@ -116,6 +116,8 @@ def build(binary, base, work):
 
 
 def main():
+    if len(sys.argv) < 3:
+        sys.exit(__doc__)
     binary, folder = (Path(word).resolve() for word in sys.argv[1:3])
     base = folder / "base.tar"
     if os.getpid() != 1:

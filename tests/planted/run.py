@@ -115,12 +115,9 @@ class Build:
         self.source, self.simulator = built / "source", built / "search/highwater-sim"
         with tempfile.TemporaryDirectory() as work:
             lay_source(patched_index(Path(work)), Path(work) / "source", self.source)
-        if not (built / "search").exists() and (TARGET / "debug/deps").exists():
-            # The libraries are those of `cargo test`, and so are their features while a test is among the targets.
-            shutil.copytree(TARGET / "debug", built / "search", ignore=lambda _, names: [name for name in names if is_ours(name)])
         self.variables = os.environ | {"CARGO_TARGET_DIR": str(built), "PLANTED": ""}
         if worlds - {RULES}:
-            self.cargo("build", "--bin=highwater-sim", "--test=floors")
+            self.cargo("build", "--package=highwater-sim")
         if RULES in worlds:
             quickly = [f"--config=profile.search.package.highwater-shards.{it}" for it in ("opt-level=0", "debug-assertions=true")]
             messages = self.cargo("test", "--no-run", "--package=highwater-shards", "--lib", *quickly)
@@ -153,10 +150,6 @@ class Build:
         return Failure(found[1], (why[1] or why[2])[:140] if why else "")
 
 
-def is_ours(name):
-    return "highwater" in name or name in ("examples", "incremental", "released") or name.startswith("live-")
-
-
 def find(build, case, kept):
     """Returns the seed that finds the bug, or None, and a line that says so."""
     began = time.monotonic()
@@ -165,7 +158,7 @@ def find(build, case, kept):
         return None, f"FAILED  {case.bugs}: the world {case.world} does not find it"
     if anyway := build.run(case._replace(bugs=""), failure.seed):
         return None, f"FAILED  {case.bugs}: seed {anyway.seed} of {case.world} fails without it too: {anyway.why}"
-    verdict = "found" if failure.seed == kept else "renewed"
+    verdict = "found" if failure.seed == kept else "stale" if kept else "new"
     return failure.seed, f"{verdict:8}{case.bugs} by {case.world} {failure.seed} in {time.monotonic() - began:.0f} s: {failure.why}"
 
 
@@ -176,7 +169,14 @@ def survive(build, case, _):
 
 
 def read_seeds():
-    return {Case(bugs, world): seed for bugs, world, seed in map(str.split, SEEDS.read_text().splitlines())}
+    seeds = {}
+    for number, line in enumerate(SEEDS.read_text().splitlines(), 1):
+        if kept := re.fullmatch(rf"(\S+) ({RULES}) (\S+)|(\S+) (\w+) (\d+)", line.strip()):
+            bugs, world, seed = filter(None, kept.groups())
+            seeds[Case(bugs, world)] = seed
+        elif line.strip():
+            sys.exit(f"FAILED  line {number} of {SEEDS} is not `BUG WORLD SEED`: delete it, and run this with --renew")
+    return seeds
 
 
 def keep(case, seed):
@@ -194,6 +194,8 @@ def parse_options():
     options = parser.parse_args()
     if unknown := set(options.names) - {RULES, *WORLDS, *PATCHES}:
         parser.error(f"no world or patch is called {', '.join(sorted(unknown))}")
+    if options.jobs < 1:
+        parser.error("--jobs takes 1 or more")
     if options.renew and options.survived:
         parser.error("a bug that is survived has no seed to renew")
     return options
@@ -220,7 +222,8 @@ def main():
             return case, None, f"FAILED  {case.bugs}: {why}"
 
     failed = stale = 0
-    with ThreadPoolExecutor(options.jobs) as pool:
+    pool = ThreadPoolExecutor(options.jobs)
+    try:
         for done in as_completed([pool.submit(attempt, case) for case in chosen]):
             case, seed, line = done.result()
             print(line, flush=True)
@@ -229,8 +232,11 @@ def main():
                 keep(case, seed)
             elif seed and not options.survived:
                 stale += seed != kept.get(case)
+    finally:
+        # Ctrl-C ends the runs that are under way, and no other may begin.
+        pool.shutdown(cancel_futures=True)
     if stale:
-        print(f"{stale} seeds are stale, and searching costs time: keep the new ones with `.ci/run renew`")
+        print(f"stale seeds: {stale}. Searching costs time, so keep the new ones with `.ci/run renew`")
     print(f"{len(chosen) - failed} passed, {failed} failed")
     sys.exit(1 if failed else 0)
 
