@@ -174,14 +174,14 @@ struct Tap {
 }
 
 impl Tap {
-    /// Forwards the datagrams waiting at this proxy, and copies them to `record`.
+    /// Forwards the datagrams waiting at this proxy, and copies them to `record` with their sender and receiver.
     ///
     /// Members know each other only by their proxy addresses. So a datagram from member A is forwarded through A's
     /// proxy socket. `by` maps each member's real address to its proxy socket.
-    fn carry(&self, by: &[(SocketAddr, &UdpSocket)], record: &mut Vec<(SocketAddr, Vec<u8>)>) {
+    fn carry(&self, by: &[(SocketAddr, &UdpSocket)], record: &mut Vec<([SocketAddr; 2], Vec<u8>)>) {
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         while let Ok((len, from)) = self.socket.recv_from(&mut buffer) {
-            record.push((self.to, buffer[..len].to_vec()));
+            record.push(([from, self.to], buffer[..len].to_vec()));
             let out = by.iter().find(|(member, _)| *member == from).map_or(&self.socket, |(_, tap)| *tap);
             let _ = out.send_to(&buffer[..len], self.to);
         }
@@ -206,13 +206,15 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
     };
     let mut sockets = sockets.map(Some);
     let mut members: Vec<Swim> = (0..3).map(|n| boot(n, sockets[n].take().unwrap(), 1)).collect();
-    let mut record = Vec::new();
+    // For each member, where in the record its last start is.
+    let (mut record, mut started) = (Vec::new(), at.map(|at| (at, 0)));
     // Recordings are sent before any restart, after the restart of a
     // member that received many of them, and after that of the seed.
     for restarted in [None, Some(1), Some(0)] {
         if let Some(n) = restarted {
             let old = members.remove(n);
             drop(old);
+            started[n].1 = record.len();
             members.insert(n, boot(n, bind(at[n]).unwrap(), if n == 1 { 2 } else { 3 }));
         }
         let (began, before) = (Clock::now(), record.len());
@@ -239,7 +241,11 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
             // Datagrams that still wait in the socket are not recordings.
             member.take_turn();
             // Nor is one that was dropped before gossip made its sender known: it may still arrive once, as if delayed.
-            for (_, bytes) in record[before..].iter().filter(|(to, _)| *to == at[n]) {
+            // The sender may have become known only in a later round, so this holds for all between the two processes.
+            for (index, (ends, bytes)) in record.iter().enumerate().filter(|(_, ([_, to], _))| *to == at[n]) {
+                if started.iter().any(|(member, start)| ends.contains(member) && index < *start) {
+                    continue;
+                }
                 stranger.send_to(bytes, at[n]).unwrap();
                 member.take_turn();
             }
@@ -254,6 +260,7 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
                 stranger.send_to(bytes, at[n]).unwrap();
                 let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
                 let (len, from) = member.socket.receive(&mut buffer).expect("loopback delivers at once");
+                assert_eq!(buffer[..len], bytes[..], "another datagram came first");
                 let now = member.now();
                 member.membership.handle(now, Input::Datagram { from, bytes: &buffer[..len] });
                 taken += 1;
