@@ -38,7 +38,7 @@ RULES = "rules"
 # The simulator's arguments for each world, and the number of seeds after which a search gives up.
 WORLDS = {
     "log": ("--node log", 1000),
-    "raft": ("--node raft", 1000),
+    "raft": ("--node raft", 2000),
     "cluster": ("--scenario plain", 10_000),
     "aimed": ("--scenario aimed", 1000),
     "survivors": ("--scenario aimed --allow-loss", 1000),
