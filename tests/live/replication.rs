@@ -99,11 +99,19 @@ pub fn create(client: SocketAddr, name: &str, partitions: i32) {
         .with_configs(topic_configs(&[("min.insync.replicas", "2")]));
     let request = CreateTopicsRequest::default().with_topics(vec![topic]).with_timeout_ms(60_000);
     // Error 38 is INVALID_REPLICATION_FACTOR: a node has not caught up with its own registration yet.
+    // On a starved machine the metadata can lose its leader (41 or a timeout), and then the topic may exist already (36).
+    let mut is_in_doubt = false;
     wait_for("three nodes that take replicas", || {
         let answer = Conn::open(client).unwrap().call(5, &request).unwrap();
         let (error, words) = (answer.topics[0].error_code, &answer.topics[0].error_message);
-        assert!([NONE, 38].contains(&error), "create {name}: {words:?}");
-        (error == NONE).then_some(())
+        match error {
+            NONE => return Some(()),
+            36 if is_in_doubt => return Some(()),
+            38 => {}
+            41 | crate::wire::REQUEST_TIMED_OUT => is_in_doubt = true,
+            _ => panic!("create {name}: error {error}, {words:?}"),
+        }
+        None
     });
     wait_in_sync(client, name, partitions);
 }
