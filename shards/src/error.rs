@@ -115,4 +115,9 @@ pub enum PartitionError {
     /// The topic is a mirror's copy, and not promoted.
     #[error("the topic is a mirror's copy, and takes no writes until `highwater mirror promote`")]
     ReadOnly,
+    /// The batch would overtake a refused one of its producer. The client should send both again, in order.
+    #[error(
+        "an earlier batch of this producer was refused, and has to be stored first; send both again in order"
+    )]
+    BehindRefusal,
 }

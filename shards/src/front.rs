@@ -238,6 +238,15 @@ pub trait Front: Sized + 'static {
         i64::MAX
     }
 
+    /// Whether the append that a session has submitted with this token follows a batch of its producer that may not be
+    /// stored. A partition that does not know the producer then answers [`crate::mail::PartitionError::BehindRefusal`].
+    ///
+    /// The partition's shard asks, which need not be the session's. So the answer must lie in the token.
+    #[doc(hidden)]
+    fn follows_batch(&self, _: ConnId, _: Token) -> bool {
+        false
+    }
+
     /// Returns the replication throttles of the partitions that this node leads. By default, nothing is throttled.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn throttles(&self, view: &Self::View) -> Throttles {

@@ -39,6 +39,7 @@ mod partial_response;
 mod produce;
 mod quota_usage;
 mod quotas;
+mod refused_batches;
 mod replicas;
 mod request;
 mod route;

@@ -6,6 +6,7 @@
 //! This module does no I/O itself, and runs on the thread that serves the client's connection.
 
 use std::cell::LazyCell;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +21,8 @@ use super::calls::Calls;
 use super::errors::ErrorCode;
 use super::leaders::{LeaderHints, MetadataWait, RefusedPartition};
 use super::messages::produce::SERVICE_TAG;
-use super::request::{Kafka, RequestContext};
+use super::refused_batches::{RefusedBatches, SequencedBatch};
+use super::request::{FOLLOWS_BATCH, Kafka, RequestContext};
 use super::route::{TopicKey, read_topic, route, topic_size_min};
 use super::security::{Operation, Resource};
 use super::services;
@@ -41,6 +43,8 @@ pub(super) struct PendingProduce {
     /// into topics.
     topics: Vec<(TopicKey, usize)>,
     partitions: Vec<PartitionProduce>,
+    /// The idempotent batches of a large request by their keys, once a later request has looked for one.
+    sorted_batches: OnceLock<Vec<SequencedBatch>>,
     /// Number of partitions whose shards have not replied yet.
     waiting: usize,
     /// How long the producer must pause so that the disk can keep up. It is the longest pause that any of the request's
@@ -48,6 +52,9 @@ pub(super) struct PendingProduce {
     throttle: Duration,
     hint_wait: MetadataWait,
 }
+
+/// A request with more partitions is sorted before its batches are searched.
+const SCANNED_PARTITIONS_MAX: usize = 16;
 
 /// The first version of Produce whose response can name a partition's leader (KIP-951).
 const HINTS_FROM: i16 = 10;
@@ -66,6 +73,7 @@ pub const THROTTLE_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct PartitionProduce {
     index: i32,
+    batch: Option<SequencedBatch>,
     outcome: ProduceOutcome,
 }
 
@@ -109,12 +117,29 @@ fn writable<'a>(
     if is_closed { Err(ErrorCode::InvalidTopic) } else { Ok(topic) }
 }
 
+/// Whether clients send a batch again after this refusal.
+fn is_retriable(code: ErrorCode, cause: Option<PartitionError>) -> bool {
+    matches!(cause, Some(PartitionError::Damaged { .. }))
+        || matches!(
+            code,
+            ErrorCode::UnknownTopicOrPartition
+                | ErrorCode::UnknownTopicId
+                | ErrorCode::NotLeaderOrFollower
+                | ErrorCode::RequestTimedOut
+                | ErrorCode::NotEnoughReplicas
+                | ErrorCode::NotEnoughReplicasAfterAppend
+                | ErrorCode::KafkaStorageError
+        )
+}
+
 impl PendingProduce {
+    /// `follows_batch` says whether the connection has an earlier batch of the same producer that may not be stored.
     pub fn start(
         kafka: &Kafka,
         cx: &mut Cx<'_, Kafka>,
         header: RequestContext,
         r: &mut Reader<'_>,
+        follows_batch: impl Fn(SequencedBatch) -> bool,
     ) -> Result<Self, DecodeError> {
         let v = header.v;
         let by_id = v.number >= 13;
@@ -133,6 +158,7 @@ impl PendingProduce {
             is_acks_zero: params.acks == Acks::None && params.refusal != Some(ErrorCode::UnsupportedVersion),
             topics: Vec::with_capacity(topic_count),
             partitions: Vec::new(),
+            sorted_batches: OnceLock::new(),
             waiting: 0,
             throttle: Duration::ZERO,
             hint_wait: MetadataWait::default(),
@@ -149,6 +175,8 @@ impl PendingProduce {
                 let records = r.bytes(v)?.filter(|records| !records.is_empty());
                 r.skip_tags(v)?;
                 let call = params.refusal.is_none().then(|| calls.admit(index, records.as_ref())).flatten();
+                let appended = records.as_ref().filter(|_| call.is_none());
+                let batch = appended.and_then(|records| SequencedBatch::of(&key, index, records));
                 let target = call.unwrap_or_else(|| match (params.refusal, *writable, records) {
                     (Some(code), _, _) | (None, Err(code), _) => Err(code),
                     (None, Ok(_), None) => Err(ErrorCode::InvalidRecord),
@@ -159,13 +187,14 @@ impl PendingProduce {
                 });
                 let outcome = match target {
                     Ok(((shard, partition), op)) => {
-                        cx.submit(shard, partition, header.token(request.partitions.len()), op);
+                        let flag = if batch.is_some_and(&follows_batch) { FOLLOWS_BATCH } else { 0 };
+                        cx.submit(shard, partition, header.token(request.partitions.len() | flag), op);
                         request.waiting += 1;
                         ProduceOutcome::Waiting
                     }
                     Err(code) => ProduceOutcome::Refused { code, cause: None },
                 };
-                request.partitions.push(PartitionProduce { index, outcome });
+                request.partitions.push(PartitionProduce { index, batch, outcome });
             }
             r.skip_tags(v)?;
             if partition_count > 0 {
@@ -177,7 +206,7 @@ impl PendingProduce {
     }
 
     pub fn on_answer(&mut self, part: usize, answer: Answer) {
-        let partition = &mut self.partitions[part];
+        let partition = &mut self.partitions[part & !FOLLOWS_BATCH];
         assert!(matches!(partition.outcome, ProduceOutcome::Waiting), "an append is answered once");
         partition.outcome = match answer {
             Answer::Called(Ok(response)) => ProduceOutcome::Called(response),
@@ -195,6 +224,40 @@ impl PendingProduce {
             _ => unreachable!("an append or a call is answered with its outcome"),
         };
         self.waiting -= 1;
+    }
+
+    /// Whether the request has a batch that precedes `later`.
+    pub fn has_batch_before(&self, later: SequencedBatch) -> bool {
+        let mut batches = self.partitions.iter().filter_map(|partition| partition.batch);
+        if self.partitions.len() <= SCANNED_PARTITIONS_MAX {
+            return batches.any(|batch| batch.precedes(later));
+        }
+        let sorted = self.sorted_batches.get_or_init(|| {
+            let mut sorted = Vec::from_iter(batches);
+            sorted.sort_unstable_by_key(|batch| batch.key);
+            sorted
+        });
+        sorted.binary_search_by_key(&later.key, |batch| batch.key).is_ok_and(|at| sorted[at].precedes(later))
+    }
+
+    /// Notes the outcomes in `refused`, and makes a gap behind a refused batch a retriable refusal. Call this for a
+    /// connection's requests in their order.
+    pub fn note_outcomes(&mut self, now: Instant, refused: &mut RefusedBatches) {
+        for PartitionProduce { batch, outcome, .. } in &mut self.partitions {
+            let Some(batch) = *batch else { continue };
+            let ProduceOutcome::Refused { code, cause } = outcome else {
+                refused.on_stored(batch);
+                continue;
+            };
+            if *code == ErrorCode::OutOfOrderSequenceNumber && refused.holds(batch) {
+                (*code, *cause) = (PartitionError::BehindRefusal.into(), Some(PartitionError::BehindRefusal));
+            }
+            if is_retriable(*code, *cause) {
+                refused.on_retriable_refusal(now, batch);
+            } else {
+                refused.on_final_refusal(batch);
+            }
+        }
     }
 
     pub fn is_acks_zero(&self) -> bool {

@@ -118,6 +118,9 @@ pub struct Kafka {
     pub(super) heartbeats: HeartbeatRate,
     /// The share sessions of this shard, and their partitions.
     pub(super) share_session_items: usize,
+    /// How many refusals of batches this shard's connections remember.
+    pub(super) refused_batches: usize,
+    pub(super) refused_batches_warning: LogLimit,
 }
 
 impl Kafka {
@@ -146,6 +149,8 @@ impl Kafka {
             fetch_sessions: FetchSessionCache::default(),
             heartbeats: HeartbeatRate::default(),
             share_session_items: 0,
+            refused_batches: 0,
+            refused_batches_warning: LogLimit::default(),
         }
     }
 
@@ -226,6 +231,10 @@ pub(super) const LOGIN: Token = Token(PART_MASK - 8);
 
 /// The reserved position of the tokens whose answers a share session gets, whatever request is under way.
 pub(super) const SHARE_WATCH: usize = PART_MASK as usize - 16;
+
+/// The bit of an append's position that says that the batch follows one which may not be stored.
+pub(super) const FOLLOWS_BATCH: usize = super::wire::ELEMENTS_MAX;
+const _: () = assert!(FOLLOWS_BATCH.is_power_of_two() && 2 * FOLLOWS_BATCH <= SHARE_WATCH);
 
 /// Returns the token of a share session's watch.
 pub(super) fn share_watch(serial: u64) -> Token {

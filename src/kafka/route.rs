@@ -11,7 +11,7 @@ use super::wire::{DecodeError, Reader, Version, Wire, Writer};
 use highwater_metadata::image::{Endpoint, Image, NodeInfo, PartitionState, Topic};
 
 /// A topic as the request names it, by name or by id. The response has to name it in the same way.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum TopicKey {
     Name(Arc<str>),
     Id(TopicId),

@@ -59,6 +59,10 @@ impl Partition {
         }
     }
 
+    pub(crate) fn knows_producer(&self, id: ProducerId) -> bool {
+        self.producers.knows(id)
+    }
+
     pub(crate) fn footprint(&self) -> ProducerMemory {
         ProducerMemory {
             sequences: self.producers.bytes(),

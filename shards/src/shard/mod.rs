@@ -53,7 +53,7 @@ use crate::time::{Instant, TimerTable};
 use clients::ClientConnections;
 use handoffs::ShardHandoffs;
 use hosting::HostRunner;
-use replicas::{ProducerBudget, Replicas, TopicLookup};
+use replicas::{AppendRules, ProducerBudget, Replicas, TopicLookup};
 use replication::ShardReplication;
 
 // The name that released versions have for this type.
@@ -519,9 +519,13 @@ impl<F: Front> Shard<F> {
 
     fn run_now(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
         let (front, view) = (&self.front, &self.view);
-        self.replicas.run(to, partition, op, &|partition| {
-            view.as_ref().map_or(i64::MAX, |view| front.timestamp_ahead_ms_max(view, partition))
-        });
+        let rules = AppendRules {
+            timestamp_ahead_ms_max: &|partition| {
+                view.as_ref().map_or(i64::MAX, |view| front.timestamp_ahead_ms_max(view, partition))
+            },
+            follows_batch: to.shard != ShardId::OUTSIDE && front.follows_batch(to.conn, to.token),
+        };
+        self.replicas.run(to, partition, op, rules);
     }
 
     fn on_timeout(&mut self, now: Instant) {

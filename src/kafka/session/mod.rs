@@ -36,13 +36,15 @@ use super::fetch_state::FetchSession;
 use super::gather::PendingGather;
 use super::identity::clients::ClientIdentity;
 use super::leaders::{METADATA_POLL, MetadataWait};
+use super::limits::REFUSED_BATCHES_ASSURED;
 use super::messages::offsets::{DeleteRecordsRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest};
 use super::messages::transactions::DescribeProducersRequest;
 use super::produce::PendingProduce;
 use super::quotas::QuotaMeter;
+use super::refused_batches::{RefusedBatches, SequencedBatch};
 use super::request::{
-    Kafka, LOGIN, NUMBER_MASK, RequestContext, RequestStep, ResponseParts, SHARE_WATCH, THROTTLE_END,
-    split_token,
+    FOLLOWS_BATCH, Kafka, LOGIN, NUMBER_MASK, RequestContext, RequestStep, ResponseParts, SHARE_WATCH,
+    THROTTLE_END, split_token,
 };
 use super::route::Brokers;
 use super::security::login::LoginState;
@@ -62,6 +64,7 @@ pub struct Session {
     /// Unanswered Produce requests, oldest first. At most one of the fields `produces`, `changes` and `other` is
     /// non-empty at a time.
     produces: VecDeque<PendingProduce>,
+    refused: RefusedBatches,
     /// Whether the last Produce request had `acks=0`.
     is_acks_zero: bool,
     changes: InFlightChanges,
@@ -143,6 +146,10 @@ impl Front for Kafka {
         topic.map_or(i64::MAX, |t| timestamp_ahead_ms_max(t, view, &self.config.topic_defaults))
     }
 
+    fn follows_batch(&self, _: ConnId, token: Token) -> bool {
+        split_token(token).1 & FOLLOWS_BATCH != 0
+    }
+
     fn has_tls(&self, listener: u8) -> bool {
         self.config.listeners.get(usize::from(listener)).is_some_and(|listener| listener.protocol.has_tls())
     }
@@ -178,6 +185,7 @@ impl Front for Kafka {
             login: LoginState::open(self, cx, peer),
             next: 0,
             produces: VecDeque::new(),
+            refused: RefusedBatches::default(),
             is_acks_zero: false,
             changes: InFlightChanges::default(),
             other: None,
@@ -390,6 +398,7 @@ impl Front for Kafka {
         session.shares.close_all(self, cx);
         session.login.on_closed(self, cx);
         session.produces.clear();
+        self.refused_batches -= std::mem::take(&mut session.refused).len();
         session.changes = InFlightChanges::default();
         session.waiting.clear();
         session.waiting_bytes = 0;
@@ -402,6 +411,7 @@ impl Front for Kafka {
     }
 
     fn pack(&mut self, cx: &mut Cx<'_, Self>, session: Session) -> PackedSession {
+        self.refused_batches -= session.refused.len();
         Box::new((session, self.clients.take(cx.conn), self.fetch_sessions.take(cx)))
     }
 
@@ -410,6 +420,7 @@ impl Front for Kafka {
             .downcast::<(Session, ClientIdentity, Option<FetchSession>)>()
             .expect("a session goes back to the protocol that packed it");
         self.clients.put(cx.conn, identity);
+        self.refused_batches += session.refused.len();
         if let Some(fetches) = fetches {
             self.fetch_sessions.put(cx.conn, fetches, self.limits.session_partitions_max);
         }
@@ -446,7 +457,8 @@ impl Kafka {
                     session.pause_for_metadata(cx);
                     break;
                 }
-                let produce = session.produces.pop_front().expect("there is a front");
+                let mut produce = session.produces.pop_front().expect("there is a front");
+                let has_room = self.note_outcomes(cx.now, session, &mut produce);
                 if !produce.throttle().is_zero() {
                     session.pause(cx, produce.throttle());
                     self.stats.pauses += 1;
@@ -455,6 +467,10 @@ impl Kafka {
                     Ok(Some(answer)) => cx.send(vec![answer]),
                     Ok(None) => {}
                     Err(reason) => return session.close(cx, reason),
+                }
+                // To forget a refusal would be unsafe. On a new connection, the client begins with its oldest batches.
+                if !has_room {
+                    return session.close(cx, CloseReason::TooMany);
                 }
             }
             while let Some(answer) = session.changes.pop_answered(self, cx.now) {
@@ -488,6 +504,23 @@ impl Kafka {
             self.start_request(cx, session, &frame, true);
             session.release_heartbeat(cx);
         }
+    }
+
+    /// Has the session remember which batches of a request were refused. Returns whether the shard has room for them.
+    fn note_outcomes(&mut self, now: Instant, session: &mut Session, produce: &mut PendingProduce) -> bool {
+        let before = session.refused.len();
+        produce.note_outcomes(now, &mut session.refused);
+        let (after, max) = (session.refused.len(), self.limits.refused_batches_max);
+        self.refused_batches = self.refused_batches - before + after;
+        let has_room = after <= before.max(REFUSED_BATCHES_ASSURED) || self.refused_batches <= max;
+        if !has_room && self.refused_batches_warning.is_due(now) {
+            tracing::warn!(
+                "the connection of a client at {} is closed: it has {after} refused batches to send again, and the shard's \
+                 memory allows {max} for all clients; mend the cause of the refusals, or allow the node more memory (`memory_bytes`)",
+                session.peer
+            );
+        }
+        has_room
     }
 
     fn settle(
@@ -548,6 +581,12 @@ impl Session {
             Some(api) => is_change(api) && self.produces.is_empty() && !self.changes.is_full(),
             None => false,
         }
+    }
+
+    /// Whether an earlier batch of the same producer and partition is unanswered, or was refused and will come again.
+    fn follows_batch(&self, batch: SequencedBatch) -> bool {
+        let follows_unanswered = self.produces.iter().rev().any(|produce| produce.has_batch_before(batch));
+        follows_unanswered || self.refused.holds(batch)
     }
 
     /// Forwards a heartbeat that was delayed for batching, if later requests on the connection are waiting for it.

@@ -141,8 +141,9 @@ impl Kafka {
             Ok(())
         };
         if api == ApiKey::Produce {
-            let produce =
-                PendingProduce::start(self, cx, header, r).map_err(|e| e.within("ProduceRequest"))?;
+            self.refused_batches -= session.refused.expire(cx.now);
+            let produce = PendingProduce::start(self, cx, header, r, |batch| session.follows_batch(batch))
+                .map_err(|e| e.within("ProduceRequest"))?;
             if header.may_postpone && produce.is_early(cx.view, self.config.node) {
                 return postpone(cx, session);
             }

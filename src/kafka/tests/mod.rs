@@ -16,6 +16,7 @@ mod model;
 mod produce;
 mod quotas;
 mod racks;
+mod refused_batches;
 mod replicas;
 mod rights;
 mod shares;

@@ -435,6 +435,11 @@ impl Front for Fronts {
         self.kafka.timestamp_ahead_ms_max(view, partition)
     }
 
+    fn follows_batch(&self, conn: ConnId, token: Token) -> bool {
+        let is_kafka = conn.listener() < self.kafka_listeners || conn.listener() == ConnId::NODES;
+        is_kafka && self.kafka.follows_batch(conn, token)
+    }
+
     fn throttles(&self, view: &Self::View) -> Throttles {
         self.kafka.throttles(view)
     }

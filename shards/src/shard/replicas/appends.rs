@@ -26,6 +26,15 @@ pub(super) struct AppendOptions {
     pub deadline: Instant,
 }
 
+/// What the client protocol asks of an append, beyond the partition's own rules.
+#[derive(Clone, Copy)]
+pub struct AppendRules<'a> {
+    /// Returns a partition's limit on how far record timestamps may lie in the future.
+    pub timestamp_ahead_ms_max: &'a dyn Fn(PartitionId) -> i64,
+    /// Whether an earlier batch of the producer has to be in the log (rule R74).
+    pub follows_batch: bool,
+}
+
 /// An append response that is delayed until the disk has caught up.
 #[derive(Debug)]
 pub(super) struct HeldAppendAnswer {
@@ -44,9 +53,9 @@ impl Replicas {
         slot: Slot,
         options: AppendOptions,
         records: &Bytes,
-        timestamp_ahead_ms_max: &dyn Fn(PartitionId) -> i64,
+        rules: AppendRules<'_>,
     ) {
-        match self.write(slot, options.acks, records, timestamp_ahead_ms_max) {
+        match self.write(slot, options.acks, records, rules) {
             Ok((base_offset, end)) => {
                 self.on_appended(WriterFlow::of(options.to, self.partitions[slot].id), slot, records.len());
                 if self.tracer.is_due(self.now) {
@@ -72,7 +81,7 @@ impl Replicas {
         slot: Slot,
         acks: Acks,
         records: &Bytes,
-        timestamp_ahead_ms_max: &dyn Fn(PartitionId) -> i64,
+        rules: AppendRules<'_>,
     ) -> Result<(Offset, Offset), PartitionError> {
         let partition = &self.partitions[slot];
         partition.check_writable()?;
@@ -96,14 +105,17 @@ impl Replicas {
         }
         // Few records are ahead of this node's clock, so the topic's limit is rarely looked up.
         let ahead_ms = batches.max_timestamp_ms().saturating_sub(self.wall_ms());
-        if ahead_ms > 0 && ahead_ms > timestamp_ahead_ms_max(partition.id) {
+        if ahead_ms > 0 && ahead_ms > (rules.timestamp_ahead_ms_max)(partition.id) {
             return Err(PartitionError::InvalidTimestamp);
         }
         let epoch = match partition.admit(&batches, acks == Acks::All)? {
             Admission::Duplicate { base_offset, end } => return Ok((base_offset, end)),
             Admission::New { epoch } => epoch,
         };
-        if batches.idempotent().is_some() {
+        if let Some(producer) = batches.idempotent().and_then(|header| header.producer) {
+            if rules.follows_batch && !partition.knows_producer(producer.id) {
+                return Err(PartitionError::BehindRefusal);
+            }
             self.arm_producers(slot);
         }
         let base_offset = self.partitions[slot].log_end();

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{Replicas, ReplicasTimer};
+use super::{AppendRules, Replicas, ReplicasTimer};
 use crate::ids::{Offset, PartitionId};
 use crate::log::Slot;
 use crate::mail::{Answer, Locate, Op, PartitionError, ReplyTo};
@@ -74,7 +74,9 @@ impl Replicas {
             } else if waits && matches!(deferred.op, Op::DeleteRecords { .. }) {
                 self.answer(deferred.to, Answer::Deleted(Err(PartitionError::TimedOut)));
             } else {
-                self.execute(deferred.to, slot, deferred.op, &|_| unreachable!("appends are not deferred"));
+                let timestamp_ahead_ms_max = &|_| unreachable!("appends are not deferred");
+                let rules = AppendRules { timestamp_ahead_ms_max, follows_batch: false };
+                self.execute(deferred.to, slot, deferred.op, rules);
             }
         }
     }

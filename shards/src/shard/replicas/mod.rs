@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use self::appends::HeldAppendAnswer;
-pub use self::appends::urgency;
+pub use self::appends::{AppendRules, urgency};
 use self::deletions::PendingDeleteRecords;
 pub use self::fairness::Fairness;
 use self::fairness::{FlowRates, WriterFlow};
@@ -180,16 +180,7 @@ impl Replicas {
 
     /// Executes an operation on a partition of this shard. The answer is queued at once, unless the operation has to
     /// wait, for example for followers or for the disk.
-    ///
-    /// The callback `timestamp_ahead_ms_max` returns a partition's limit on how far record timestamps may lie in the
-    /// future.
-    pub fn run(
-        &mut self,
-        to: ReplyTo,
-        id: PartitionId,
-        op: Op,
-        timestamp_ahead_ms_max: &dyn Fn(PartitionId) -> i64,
-    ) {
+    pub fn run(&mut self, to: ReplyTo, id: PartitionId, op: Op, rules: AppendRules<'_>) {
         let slot = self.slot(id);
         let op = match slot {
             Some(_) if matches!(op, Op::Append { .. }) && !self.is_lease_over() => {
@@ -199,17 +190,11 @@ impl Replicas {
             None => Some(op),
         };
         if let Some(op) = op {
-            self.execute(to, slot, op, timestamp_ahead_ms_max);
+            self.execute(to, slot, op, rules);
         }
     }
 
-    fn execute(
-        &mut self,
-        to: ReplyTo,
-        slot: Option<Slot>,
-        op: Op,
-        timestamp_ahead_ms_max: &dyn Fn(PartitionId) -> i64,
-    ) {
+    fn execute(&mut self, to: ReplyTo, slot: Option<Slot>, op: Op, rules: AppendRules<'_>) {
         if let Op::Unwatch = op {
             if let Some(partition) = slot.and_then(|slot| self.partitions.get_mut(slot)) {
                 partition.waiters.unwatch(to);
@@ -235,7 +220,7 @@ impl Replicas {
         match op {
             Op::Append { acks, deadline, records } => {
                 let options = appends::AppendOptions { to, acks, deadline };
-                self.append(slot, options, &records, timestamp_ahead_ms_max);
+                self.append(slot, options, &records, rules);
             }
             Op::Read {
                 from_follower,

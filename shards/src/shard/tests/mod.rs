@@ -66,6 +66,10 @@ impl Front for Echo {
         if partition.index.0 == 9 { 0 } else { i64::MAX }
     }
 
+    fn follows_batch(&self, _: ConnId, token: Token) -> bool {
+        token.0 >= FOLLOWING_TOKENS
+    }
+
     fn is_ready(&self, (): &()) -> bool {
         self.is_ready
     }
@@ -90,6 +94,8 @@ impl Front for Echo {
     }
 }
 
+/// Appends with this token or a higher one follow another batch of their producer.
+const FOLLOWING_TOKENS: u64 = 1 << 40;
 const NODE: NodeId = NodeId(1);
 const OTHER_SHARD: ShardId = ShardId(9);
 

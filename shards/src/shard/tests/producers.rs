@@ -133,3 +133,15 @@ fn the_markers_of_transactional_producers_count_too() {
         assert!(rig.producer_bytes() <= BUDGET);
     }
 }
+
+#[test]
+fn a_batch_that_follows_another_is_never_the_first_of_its_producer() {
+    let mut rig = alone();
+    let first = rig.append(0, Acks::Leader, batch(1, 7).build());
+    rig.tokens = FOLLOWING_TOKENS;
+    let [known, unknown] = [1, 2].map(|id| rig.append(0, Acks::Leader, batch(id, 8).build()));
+    rig.run_disk();
+    assert!(rig.base(first).is_some() && rig.base(known).is_some());
+    assert_eq!(rig.error(unknown), Some(PartitionError::BehindRefusal));
+    assert!(!rig.knows_producer(2));
+}

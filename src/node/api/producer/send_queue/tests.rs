@@ -124,6 +124,32 @@ fn batches_are_repeated_in_order_with_their_sequence_numbers() {
 }
 
 #[test]
+fn a_refused_first_batch_is_stored_before_the_second_is_sent() {
+    let mut rig = Rig::new(SendOptions::default());
+    let deliveries = [rig.send(), rig.push()];
+    assert_eq!(rig.sent(), []);
+    rig.refuse(1, PartitionError::NotEnoughReplicas);
+    rig.pass(RETRY);
+    assert_eq!(rig.sent(), [(0, 0, 1)]);
+    rig.ack(2, 0);
+    assert_eq!(rig.sent(), [(0, 1, 1)]);
+    rig.ack(3, 1);
+    assert_eq!(deliveries.map(outcome), [Some(Ok(0)), Some(Ok(1))]);
+}
+
+#[test]
+fn an_acknowledgement_does_not_cover_an_earlier_batch() {
+    let mut rig = Rig::known();
+    let deliveries = [rig.send(), rig.send()];
+    rig.refuse(2, PartitionError::NotEnoughReplicas);
+    rig.ack(3, 1);
+    rig.pass(RETRY);
+    assert_eq!(rig.sent(), [(0, 1, 1)]);
+    rig.refuse(4, PartitionError::OutOfOrderSequence);
+    assert_eq!(deliveries.map(outcome), [Some(Err(Outcome::NotWritten)), Some(Ok(1))]);
+}
+
+#[test]
 fn after_an_election_that_lost_records_batches_go_again_in_a_new_epoch() {
     let mut rig = Rig::known();
     let deliveries = [rig.send(), rig.send()];
