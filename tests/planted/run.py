@@ -44,7 +44,7 @@ WORLDS = {
     "survivors": ("--scenario aimed --allow-loss", 1000),
     "balancing": ("--scenario balancing", 200),
     "groups": ("--scenario groups", 4000),
-    **{name: (f"--scenario {name}", 2000) for name in ("damage", "quorum", "users", "metadata")},
+    **{name: (f"--scenario {name}", 2000) for name in ("damage", "quorum", "users", "metadata", "producers")},
     **{name: (f"--scenario {name}", 500) for name in ("transactions", "forgetting", "handles", "mirror")},
     **{name: (f"--scenario mixed --with {name}", 2000) for name in ("services", "queues", "bucket")},
 }

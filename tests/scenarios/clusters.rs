@@ -143,6 +143,7 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
         ("handles", 30),
         ("mirror", 15),
         ("metadata", 12),
+        ("producers", 20),
     ] {
         let first = Scenario::named(name).unwrap().first;
         let job = |seed| RunParams { node: NodeKind::Cluster, ..RunParams::of_seed(seed) };

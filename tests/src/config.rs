@@ -99,6 +99,8 @@ pub struct Config {
     pub is_single_node: bool,
     /// Whether producers and consumers use Kafka's protocol instead of the simulator's.
     pub speaks_kafka: bool,
+    /// Whether idempotent producers have [librdkafka's ways](crate::producer).
+    pub like_librdkafka: bool,
     /// Whether an administrator sends random requests, while the metadata log is compacted.
     pub administers: bool,
     pub features: Features,
@@ -221,6 +223,7 @@ impl Config {
             careless_aborts: false,
             is_single_node: true,
             speaks_kafka: false,
+            like_librdkafka: false,
             administers: false,
             features,
             apps: AppFeatures::default(),

@@ -244,6 +244,11 @@ impl Front for SimFront {
         }
     }
 
+    fn follows_batch(&self, conn: ConnId, token: Token) -> bool {
+        let has_kafka_session = is_kafka(conn) || (self.speaks_kafka && conn.listener() == 0);
+        has_kafka_session && self.kafka.as_ref().is_some_and(|kafka| kafka.follows_batch(conn, token))
+    }
+
     fn on_view(&mut self, now: Instant, view: &Self::View) {
         self.kafka.iter_mut().for_each(|kafka| kafka.on_view(now, &view.image));
     }

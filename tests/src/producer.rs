@@ -2,6 +2,12 @@
 //!
 //! A plain producer sends each batch once. An idempotent producer retries each batch, at the current leader, until the
 //! batch is acknowledged.
+//!
+//! With [`Config::like_librdkafka`], an idempotent producer has the ways of that client:
+//!
+//! - It has five batches in flight from the start, and waits for their answers before it turns to another leader.
+//! - An acknowledgement also covers the partition's earlier batches.
+//! - After a gap behind a failed batch, it raises its epoch and renumbers what waits in all partitions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,6 +49,8 @@ pub struct SimProducer {
     idempotent: bool,
     id: Option<(u64, u16)>,
     asked: bool,
+    /// Whether it raises its epoch as soon as all its requests are answered.
+    is_draining: bool,
     tracks: BTreeMap<PartitionId, SequenceTracker>,
     /// Number of batches that were acknowledged.
     pub acked: u64,
@@ -58,12 +66,13 @@ impl SimProducer {
             client: client as u64,
             budget: config.batches,
             burst: 0,
-            pipeline: 1 + rng.index(OPEN_MAX),
+            pipeline: if config.like_librdkafka { 3 * OPEN_MAX } else { 1 + rng.index(OPEN_MAX) },
             lanes_made: 0,
             acks_leader: config.features.acks_leader && rng.chance(200),
             idempotent: !rng.chance(config.plain_producers),
             id: None,
             asked: false,
+            is_draining: false,
             tracks: BTreeMap::new(),
             acked: 0,
             refused: 0,
@@ -72,7 +81,11 @@ impl SimProducer {
     }
 
     pub fn is_done(&self) -> bool {
-        self.budget == 0 && self.tracks.values().all(SequenceTracker::is_settled)
+        self.budget == 0 && self.is_settled()
+    }
+
+    fn is_settled(&self) -> bool {
+        self.tracks.values().all(SequenceTracker::is_settled)
     }
 
     fn acks(&self) -> Acks {
@@ -113,7 +126,10 @@ impl SimProducer {
         }
         // Batches for a partition that is deleted, or offline for good, will never be acknowledged.
         self.tracks.retain(|partition, _| context.partitions.contains(partition));
-        if open >= self.pipeline || context.partitions.is_empty() {
+        if self.is_draining && open == 0 {
+            self.raise_epoch(context);
+        }
+        if self.is_draining || open >= self.pipeline || context.partitions.is_empty() {
             return ClientStep::Rest(pause);
         }
         if let Some(call) = self.again(context, rng) {
@@ -123,6 +139,11 @@ impl SimProducer {
             return ClientStep::Rest(pause);
         }
         if self.burst == 0 {
+            // The application restarts, so that first batches meet faults too.
+            if context.config.like_librdkafka && self.is_settled() && rng.chance(300) {
+                self.id = None;
+                self.tracks.clear();
+            }
             self.burst = 1 + u32::try_from(rng.below(BURST_MAX)).expect("small");
             // The pauses spread the batches over the time until the faults end.
             let mean = context.config.duration * self.burst / context.config.batches;
@@ -142,13 +163,21 @@ impl SimProducer {
         call
     }
 
+    fn raise_epoch(&mut self, context: &mut ClientContext<'_>) {
+        let (id, epoch) = self.id.expect("a batch has met a gap");
+        let raised = *self.id.insert((id, epoch + 1));
+        self.tracks.values_mut().for_each(|track| track.renumber(raised, context.judge.sent_batches()));
+        self.is_draining = false;
+        context.counts.producer_epochs_raised += 1;
+    }
+
     /// Returns a request that resends a failed batch, or `None` if no retry is due.
     fn again(&mut self, context: &mut ClientContext<'_>, rng: &mut Rng) -> Option<ClientStep> {
         let acks = self.acks();
         for (&partition, track) in &mut self.tracks {
             let Some((uid, records)) = track.again(context.now) else { continue };
             let call = WireCall::Append { partition, acks, timeout: Duration::from_millis(500), records };
-            return Some(ClientStep::Call(context.leader(partition, rng), call, vec![uid]));
+            return Some(ClientStep::Call(destination(track, partition, context, rng), call, vec![uid]));
         }
         None
     }
@@ -201,14 +230,18 @@ impl SimProducer {
         };
         if !self.tracks.contains_key(&partition) {
             let lane = self.new_lane();
-            self.tracks.insert(partition, SequenceTracker::new(lane));
+            let is_eager = context.config.like_librdkafka;
+            self.tracks.insert(
+                partition,
+                if is_eager { SequenceTracker::eager(lane) } else { SequenceTracker::new(lane) },
+            );
         }
         let acks = self.acks();
         let track = self.tracks.get_mut(&partition).expect("it is there now");
         let wanted = wanted(partition, track.lane(), context, rng);
         let (uid, records) = track.make(id, wanted, context.judge.sent_batches())?;
         let call = WireCall::Append { partition, acks, timeout: timeout(rng), records };
-        Some(ClientStep::Call(context.leader(partition, rng), call, vec![uid]))
+        Some(ClientStep::Call(destination(track, partition, context, rng), call, vec![uid]))
     }
 
     pub fn hear(
@@ -265,7 +298,17 @@ impl SimProducer {
     ) -> CheckResult {
         let uid = open.uids[0];
         let Some(track) = self.tracks.get_mut(&partition) else { return Ok(()) };
-        let Some(at) = track.place(uid) else { return Ok(()) };
+        let Some(mut at) = track.place(uid) else { return Ok(()) };
+        if context.config.like_librdkafka {
+            let is_gap = result == Err(PartitionError::OutOfOrderSequence);
+            // The real client never goes back to an older leader, which this one may do.
+            track.is_misled = if at == 0 { is_gap } else { track.is_misled };
+            self.is_draining |= is_gap && !track.is_misled;
+            if result.is_ok() {
+                context.counts.batches_covered += at as u64;
+                track.cover(std::mem::take(&mut at), context.judge.sent_batches());
+            }
+        }
         match result {
             Ok(base) => {
                 track.acked(at, !context.config.forgets);
@@ -293,6 +336,19 @@ impl SimProducer {
             }
         }
     }
+}
+
+/// Returns the node for the batch that `track` has just given out.
+fn destination(
+    track: &mut SequenceTracker,
+    partition: PartitionId,
+    context: &mut ClientContext<'_>,
+    rng: &mut Rng,
+) -> usize {
+    if !context.config.like_librdkafka || track.in_flight() == 1 {
+        track.node = context.leader(partition, rng);
+    }
+    track.node
 }
 
 fn hear_plain(

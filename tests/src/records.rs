@@ -79,6 +79,16 @@ pub fn build(recipe: &BatchSpec, out: &mut BytesMut) -> u64 {
     xxh3_64(&batch[16..])
 }
 
+/// Returns a copy of `batch` with another stamp, and its hash.
+pub(crate) fn restamp(batch: &[u8], stamp: ProducerStamp) -> (Bytes, u64) {
+    let mut out = BytesMut::from(&batch[..43]);
+    put_stamp(&mut out, Some(stamp));
+    out.put_slice(&batch[out.len()..]);
+    seal(&mut out);
+    let hash = xxh3_64(&out[16..]);
+    (out.freeze(), hash)
+}
+
 pub(crate) fn put_stamp(out: &mut BytesMut, stamp: Option<ProducerStamp>) {
     match stamp {
         Some(s) => {

@@ -23,6 +23,10 @@ pub struct SentBatch {
     pub bytes: u32,
     /// Hash of the part of the batch that the node must not change.
     pub hash: u64,
+    /// The same for each time that its producer has renumbered it.
+    pub renumbered_hashes: Vec<u64>,
+    /// The batch before it in its lane, if the producer took that one for delivered without an acknowledgement of its own.
+    pub covers: Option<Uid>,
     /// The node's incarnation number when the batch was first sent.
     pub first_boot: BootNumber,
     /// The node's incarnation number when the batch was last sent.
@@ -86,6 +90,8 @@ impl SentBatches {
             records: wanted.records,
             bytes: u32::try_from(bytes.len()).expect("a simulated batch is small"),
             hash,
+            renumbered_hashes: Vec::new(),
+            covers: None,
             first_boot: wanted.boot,
             last_boot: wanted.boot,
             refused: false,

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use highwater_shards::time::Instant;
 
-use crate::records::{ProducerStamp, Uid};
+use crate::records::{self, ProducerStamp, Uid};
 use crate::sent_batches::{NewBatchParams, OrderingLane, SentBatches};
 
 /// Maximum number of unacknowledged batches per producer and partition. A broker remembers only this many batches
@@ -30,6 +30,10 @@ pub struct SequenceTracker {
     stalled: bool,
     /// Earliest time at which a failed batch is sent again.
     again_at: Instant,
+    /// The node to which the last batch went.
+    pub node: usize,
+    /// Whether the oldest batch has met a gap at a deposed leader, so that the gaps behind it mean nothing.
+    pub is_misled: bool,
 }
 
 #[derive(Debug)]
@@ -51,6 +55,40 @@ impl SequenceTracker {
             known: false,
             stalled: false,
             again_at: Instant::ZERO,
+            node: 0,
+            is_misled: false,
+        }
+    }
+
+    /// Returns a tracker that fills its window from the first batch on, as Kafka's clients do.
+    pub fn eager(lane: OrderingLane) -> Self {
+        Self { known: true, ..Self::new(lane) }
+    }
+
+    pub fn in_flight(&self) -> usize {
+        self.unacked.iter().filter(|u| u.in_flight).count()
+    }
+
+    /// Takes the batches before position `at` for delivered.
+    pub fn cover(&mut self, at: usize, sent_batches: &mut SentBatches) {
+        for _ in 0..at {
+            let covered = self.unacked.pop_front().map(|u| u.uid);
+            sent_batches.of_mut(self.unacked[0].uid).covers = covered;
+        }
+        self.stalled = self.in_flight() < self.unacked.len();
+    }
+
+    /// Numbers the unacknowledged batches from 0 in a new epoch, whether or not they are stored.
+    pub fn renumber(&mut self, (producer, epoch): (u64, u16), sent_batches: &mut SentBatches) {
+        assert_eq!(self.in_flight(), 0, "the producer has waited for all answers");
+        self.sequence = 0;
+        for batch in &mut self.unacked {
+            let (records, hash) =
+                records::restamp(&batch.records, ProducerStamp { producer, epoch, sequence: self.sequence });
+            let sent = sent_batches.of_mut(batch.uid);
+            sent.renumbered_hashes.push(hash);
+            self.sequence += sent.records;
+            batch.records = records;
         }
     }
 

@@ -48,6 +48,7 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         balancing,
         users,
         administers,
+        like_librdkafka,
         // The command line chooses these.
         is_single_node: _,
         speaks_kafka: _,
@@ -109,6 +110,7 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         Switch::new("absences", *absences, counts.moves_during_absences),
         Switch::new("outdated", outdated.is_some(), reached(RareBranch::MajorityBegins)),
         Switch::new("administers", *administers, counts.admin_requests_done),
+        Switch::new("librdkafka", *like_librdkafka, counts.batches_covered),
         Switch::new("balancer", balancing.is_some(), counts.moves_of_the_balancer),
         Switch::new("queue_deposals", apps.deposals && apps.queues, counts.queue_leaders_outrun),
     ];

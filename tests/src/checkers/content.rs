@@ -19,7 +19,8 @@ pub fn check(sent_batches: &SentBatches, partition: PartitionId, batch: &ServedB
         let meant = sent.partition;
         return Err(broken(NAME, format!("{partition} at {at}: {uid:?} was sent to {meant}")));
     }
-    if sent.hash != batch.hash || sent.records != batch.records {
+    let is_as_sent = sent.hash == batch.hash || sent.renumbered_hashes.contains(&batch.hash);
+    if !is_as_sent || sent.records != batch.records {
         return Err(broken(NAME, format!("{partition} at {at}: {uid:?} is not what was sent")));
     }
     if sent.refused {

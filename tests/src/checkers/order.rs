@@ -21,6 +21,12 @@ pub fn audit(sent_batches: &SentBatches, partition: PartitionId, log: &[(u64, Ui
         if let Some(before) = before.filter(|&b| b >= uid) {
             return Err(broken(NAME, format!("{partition} at {at}: {uid:?} stands behind {before:?}")));
         }
+        if let Some(lost) = sent_batches.of(uid).covers.filter(|&covered| Some(covered) != before) {
+            return Err(broken(
+                NAME,
+                format!("{partition} at {at}: {uid:?} has overtaken {lost:?}, which counts as delivered"),
+            ));
+        }
     }
     Ok(())
 }

@@ -36,6 +36,8 @@ pub const HANDLES_FROM: u64 = 1 << 46;
 pub const MIRROR_FROM: u64 = 1 << 47;
 /// The seeds from this one on have an administrator who changes the metadata, and few records.
 pub const METADATA_FROM: u64 = 1 << 48;
+/// The seeds from this one on have producers with librdkafka's ways, and many refusals that end.
+pub const PRODUCERS_FROM: u64 = 1 << 49;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -49,6 +51,9 @@ pub fn of_seed(seed: u64, swarm: bool) -> Config {
     }
     if super::users::is_users_seed(seed) {
         return super::users::of_seed(seed, features);
+    }
+    if seed >= PRODUCERS_FROM {
+        return with_librdkafka(seed, features);
     }
     if seed >= METADATA_FROM {
         let plain = with((seed - METADATA_FROM) % GROUPS_FROM, Features { replicated: false, ..features });
@@ -171,6 +176,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         careless_aborts: is_swarm && Rng::new(seed, "careless aborts", 0).flip(),
         is_single_node: false,
         speaks_kafka: false,
+        like_librdkafka: false,
         administers: false,
         file_bytes: file_kib * 1024,
         batch_bytes_max: u32::try_from(file_kib * 1024 / 4).expect("small"),
@@ -203,6 +209,25 @@ pub fn with(seed: u64, features: Features) -> Config {
     let config = if forgets { with_deletions(config) } else { config };
     let config = if triggers { with_aims(config, r) } else { config };
     if is_swarm { with_apps(config, r) } else { config }
+}
+
+fn with_librdkafka(seed: u64, features: Features) -> Config {
+    // Kafka's protocol cannot ask for the leader alone, which the checks of a consumer's reads rely on.
+    let consumers = 0;
+    let features = Features { replicated: false, acks_leader: false, plain_producers: false, ..features };
+    let (mut r, ms) = (Rng::new(seed, "librdkafka", 0), Duration::from_millis);
+    let plain = with((seed - PRODUCERS_FROM) % GROUPS_FROM, features);
+    Config {
+        seed,
+        speaks_kafka: true,
+        like_librdkafka: true,
+        producers: 3,
+        consumers,
+        batches: 400,
+        value_max: 16,
+        handoff_every: r.flip().then(|| ms(0)..ms(100)),
+        ..plain
+    }
 }
 
 fn with_apps(mut config: Config, r: &mut Rng) -> Config {

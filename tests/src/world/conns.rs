@@ -75,7 +75,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             self.after(delay, WorldEvent::Take(id));
         }
         if arrive {
-            let delay = self.rngs.net.tailed(&self.config.net);
+            let delay = self.client_latency();
             self.after(delay, WorldEvent::Arrive(id));
         }
     }
@@ -164,8 +164,16 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         }
     }
 
+    fn client_latency(&mut self) -> Duration {
+        // A refusal has to end between two batches, while its answer is on the way.
+        if self.config.like_librdkafka && self.rngs.net.chance(100) {
+            return self.rngs.net.between(Duration::ZERO, Duration::from_millis(100));
+        }
+        self.rngs.net.tailed(&self.config.net)
+    }
+
     fn send_up(&mut self, id: ConnId, up: ClientSend) {
-        let at = self.now + self.rngs.net.tailed(&self.config.net);
+        let at = self.now + self.client_latency();
         let at = self.client_conn(id).up.arrival(at);
         self.queue.push(at, WorldEvent::Up(id, up));
     }

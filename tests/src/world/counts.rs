@@ -157,6 +157,10 @@ counts! {
     batches_acked_by_the_leader,
     plain_batches_acked,
     idempotent_batches_acked,
+    /// Batches that count as delivered because a later one was acknowledged.
+    batches_covered,
+    /// Times that a producer has renumbered its batches in all partitions.
+    producer_epochs_raised,
     /// Batches with `acks=0` that were found in the log.
     unanswered_batches_stored,
     multi_batch_appends,
