@@ -118,18 +118,18 @@ fn writable<'a>(
 }
 
 /// Whether clients send a batch again after this refusal.
-fn is_retriable(code: ErrorCode, cause: Option<PartitionError>) -> bool {
-    matches!(cause, Some(PartitionError::Damaged { .. }))
-        || matches!(
-            code,
-            ErrorCode::UnknownTopicOrPartition
-                | ErrorCode::UnknownTopicId
-                | ErrorCode::NotLeaderOrFollower
-                | ErrorCode::RequestTimedOut
-                | ErrorCode::NotEnoughReplicas
-                | ErrorCode::NotEnoughReplicasAfterAppend
-                | ErrorCode::KafkaStorageError
-        )
+fn is_retriable(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::CorruptMessage
+            | ErrorCode::UnknownTopicOrPartition
+            | ErrorCode::UnknownTopicId
+            | ErrorCode::NotLeaderOrFollower
+            | ErrorCode::RequestTimedOut
+            | ErrorCode::NotEnoughReplicas
+            | ErrorCode::NotEnoughReplicasAfterAppend
+            | ErrorCode::KafkaStorageError
+    )
 }
 
 impl PendingProduce {
@@ -252,8 +252,8 @@ impl PendingProduce {
             if *code == ErrorCode::OutOfOrderSequenceNumber && refused.holds(batch) {
                 (*code, *cause) = (PartitionError::BehindRefusal.into(), Some(PartitionError::BehindRefusal));
             }
-            if is_retriable(*code, *cause) {
-                refused.on_retriable_refusal(now, batch);
+            if is_retriable(*code) {
+                refused.on_retriable_refusal(now, batch, *cause == Some(PartitionError::BehindRefusal));
             } else {
                 refused.on_final_refusal(batch);
             }

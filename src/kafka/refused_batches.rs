@@ -71,7 +71,7 @@ struct SequenceGap {
     newest: Sequence,
     /// The batch that was answered last.
     answered: Sequence,
-    /// How many later batches were refused since `oldest` was.
+    /// How many batches were refused only for their order, since the last refusal for another reason.
     held: u8,
     refused_at: Instant,
 }
@@ -96,12 +96,14 @@ impl RefusedBatches {
         self.gaps.get(&batch.key).is_some_and(|gap| gap.holds(batch.first))
     }
 
-    pub fn on_retriable_refusal(&mut self, now: Instant, SequencedBatch { key, first, .. }: SequencedBatch) {
+    /// `is_held` says that the batch was refused only because an earlier one is missing.
+    pub fn on_retriable_refusal(&mut self, now: Instant, batch: SequencedBatch, is_held: bool) {
+        let SequencedBatch { key, first, .. } = batch;
         let fresh = SequenceGap { oldest: first, newest: first, answered: first, held: 0, refused_at: now };
         let gap = self.gaps.entry(key).or_insert(fresh);
         let newest = if is_before(first, gap.newest) { gap.newest } else { first };
         let (oldest, held) = if gap.holds(first) { (gap.oldest, gap.held + 1) } else { (first, 0) };
-        *gap = SequenceGap { oldest, newest, held, ..fresh };
+        *gap = SequenceGap { oldest, newest, held: if is_held { held } else { 0 }, ..fresh };
     }
 
     pub fn on_final_refusal(&mut self, batch: SequencedBatch) {

@@ -57,6 +57,7 @@ impl Kafka {
         if !session.login.admits(self, cx, frame) {
             return;
         }
+        self.refused_batches -= session.refused.expire(cx.now);
         let acts_before = cx.acts.len();
         let Err(why) = self.try_start_request(cx, session, frame, may_postpone) else { return };
         cx.acts.truncate(acts_before);
@@ -141,7 +142,6 @@ impl Kafka {
             Ok(())
         };
         if api == ApiKey::Produce {
-            self.refused_batches -= session.refused.expire(cx.now);
             let produce = PendingProduce::start(self, cx, header, r, |batch| session.follows_batch(batch))
                 .map_err(|e| e.within("ProduceRequest"))?;
             if header.may_postpone && produce.is_early(cx.view, self.config.node) {

@@ -5,6 +5,7 @@ use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence};
 use highwater_shards::mail::PartitionError as E;
 
 use super::*;
+use crate::messages::metadata::MetadataRequest;
 use crate::messages::produce::ProduceRequest;
 
 const STORED: i16 = 0;
@@ -74,8 +75,9 @@ impl Rig {
 
 #[test]
 fn batches_wait_behind_each_retriable_refusal_of_a_shard() {
-    let damaged = E::Damaged { from: Offset(0), to: None };
-    for error in [E::NotOwned, E::NotLeader, E::NotEnoughReplicas, E::Overloaded, E::StorageFull, damaged] {
+    for error in
+        [E::NotOwned, E::NotLeader, E::NotEnoughReplicas, E::Overloaded, E::StorageFull, E::CorruptBatch]
+    {
         for expected in [None, Some(7)] {
             let mut rig = Rig::new(expected);
             rig.refuse(7, error);
@@ -163,7 +165,16 @@ fn nothing_waits_for_a_batch_that_will_not_come_again_or_is_stored() {
     let mut rig = Rig::new(None);
     rig.refuse(0, E::NotLeader);
     rig.client.advance(Duration::from_secs(300));
+    rig.client.request(12, 0, &MetadataRequest::default());
+    assert_eq!((rig.client.frames().len(), rig.client.kafka.refused_batches), (1, 0));
     assert_eq!(rig.send(&[1]), [STORED]);
+}
+
+#[test]
+fn refused_batches_that_another_leader_has_stored_do_not_shorten_a_later_wait() {
+    let mut rig = Rig::new(Some(15));
+    (0..=15).for_each(|sequence| rig.refuse(sequence, E::NotLeader));
+    assert_eq!(rig.send(&[16, 17, 18, 19]), [HELD; 4]);
 }
 
 #[test]
