@@ -49,7 +49,8 @@ pub fn encode(call: &WireCall, correlation: u32) -> Bytes {
             out.put_i64(-1);
             out.put_u32(read.bytes_max);
             out.put_i32(0);
-            string(&mut out, "");
+            // Followers serve only a consumer that names a rack.
+            string(&mut out, if read.from_follower { "elsewhere" } else { "" });
         }
         WireCall::Locate { partition, at } => {
             header(&mut out, LIST_OFFSETS, correlation);

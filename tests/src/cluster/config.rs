@@ -212,8 +212,6 @@ pub fn with(seed: u64, features: Features) -> Config {
 }
 
 fn with_librdkafka(seed: u64, features: Features) -> Config {
-    // Kafka's protocol cannot ask for the leader alone, which the checks of a consumer's reads rely on.
-    let consumers = 0;
     let features = Features { replicated: false, acks_leader: false, plain_producers: false, ..features };
     let (mut r, ms) = (Rng::new(seed, "librdkafka", 0), Duration::from_millis);
     let plain = with((seed - PRODUCERS_FROM) % GROUPS_FROM, features);
@@ -222,7 +220,8 @@ fn with_librdkafka(seed: u64, features: Features) -> Config {
         speaks_kafka: true,
         like_librdkafka: true,
         producers: 3,
-        consumers,
+        // The final audit reads all that this scenario checks.
+        consumers: 0,
         batches: 400,
         value_max: 16,
         handoff_every: r.flip().then(|| ms(0)..ms(100)),

@@ -7,7 +7,7 @@ use highwater_shards::front::CloseReason;
 use highwater_shards::ids::ConnId;
 use highwater_shards::shard::{ClientInput, Input};
 
-use super::{ConnEndpoint, SimNodeBuilder, SimWorld, TurnInput, WorldEvent};
+use super::{ConnEndpoint, SimNodeBuilder, SimWorld, TurnInput, WorldEvent, WorldPhase};
 use crate::checkers::CheckResult;
 use crate::client::ClientAction;
 use crate::conn::{ClientSend, SimConn};
@@ -166,7 +166,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     fn client_latency(&mut self) -> Duration {
         // A refusal has to end between two batches, while its answer is on the way.
-        if self.config.like_librdkafka && self.rngs.net.chance(100) {
+        if self.config.like_librdkafka && self.phase == WorldPhase::Faults && self.rngs.net.chance(100) {
             return self.rngs.net.between(Duration::ZERO, Duration::from_millis(100));
         }
         self.rngs.net.tailed(&self.config.net)
