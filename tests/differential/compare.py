@@ -146,6 +146,9 @@ class Pair:
         if api.name == "Produce":
             self.mark_duplicates(kafka, ours)
             self.wait_until_visible(ours)
+            # On this connection the node would wait for a refused batch, which never comes again, and the logs would differ.
+            self.ours.stream.close()
+            self.ours.stream = None
         return differences(kafka, ours, api.name)
 
     def load_share_coordinator(self):

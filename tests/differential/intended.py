@@ -52,6 +52,7 @@ DIFFERENCES = [
     (r"Fetch\.SessionId", lambda d: d.ours == 0, "A fetch of fewer than 16 partitions gets no session."),
     (r"Fetch\..*\.(HighWatermark|LastStableOffset|LogStartOffset)", lambda d: d.beside["ErrorCode"] == 1,
      "OFFSET_OUT_OF_RANGE comes with the range of the log, which saves consumers a lookup."),
+    (r"behind a refusal \d/Produce\.ErrorCode", codes([0], [19]), "A batch does not overtake a refused one of its producer."),
     (r"Produce\..*\.RecordErrors.*", lambda d: not d.ours, "A refused batch has one message instead of a list of its records."),
     (r"Produce\..*\.LogStartOffset", lambda d: d.beside["ErrorCode"] and d.ours == -1,
      "An error has no log start. Clients read it only beside UNKNOWN_PRODUCER_ID, which only transactions get."),

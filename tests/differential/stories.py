@@ -499,7 +499,27 @@ def dead_letters(stage):
     letter("delivered too often", 1)
 
 
+def refusal_that_ends(stage):
+    """A producer's first batch comes before its topic exists. The producer gives that batch up, and repeats the second."""
+    topic = f"late.{stage.name}"
+    stage.versions = {"Produce": 12}
+
+    def produce(step, sequence, producer=78):
+        batch = batch_of([b"\0\0\0\x02k\x02v\0"], stage.pair.started_ms, producer=(producer, 0, sequence))
+        data = [{"Name": topic, "PartitionData": [{"Records": batch}]}]
+        answer = stage.call("Produce", Acks=-1, TimeoutMs=LONG_MS, TopicData=data)["Responses"][0]["PartitionResponses"][0]
+        return stage.note(step, "Produce", {"ErrorCode": answer["ErrorCode"]})["ErrorCode"]
+
+    produce("refused", 0)
+    stage.create(topic, 1)
+    wait_for(lambda: produce(None, 0, producer=79) == 0)
+    for attempt in range(4):
+        produce(f"behind a refusal {attempt}", 1)
+    produce("given up", 1)
+    produce("a gap", 3)
+
+
 # Each story, and the versions that it uses instead of the latest.
 STORIES = [(story, {}) for story in (classic_group, static_members, consumer_group, both_protocols, group_settings, share_group,
-                                     share_sessions, acknowledgements, dead_letters)]
+                                     share_sessions, acknowledgements, dead_letters, refusal_that_ends)]
 STORIES += [(story, OLD) for story in (classic_group, consumer_group, acknowledgements, dead_letters)]

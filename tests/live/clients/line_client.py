@@ -23,9 +23,9 @@ def go(mode):
 
 
 @contextlib.contextmanager
-def line_client(fleet, command, topic):
-    """Starts `command BOOTSTRAP TOPIC`, and gives a function that sends it a line and returns the answer."""
-    with subprocess.Popen([*command, fleet.servers, topic], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+def line_client(fleet, command, argument):
+    """Starts `command BOOTSTRAP ARGUMENT`, and gives a function that sends it a line and returns the answer."""
+    with subprocess.Popen([*command, fleet.servers, argument], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
         def ask(line=""):
             print(line, file=process.stdin, flush=True)

@@ -66,8 +66,9 @@ func main() {
 		runSecurityCases()
 		return
 	}
-	if len(os.Args) == 4 && os.Args[1] == "transact" {
-		if why := transactLines(os.Args[2], os.Args[3]); why != nil {
+	lineClients := map[string]func(string, string) error{"transact": transactLines, "produce": produceLines}
+	if len(os.Args) == 4 && lineClients[os.Args[1]] != nil {
+		if why := lineClients[os.Args[1]](os.Args[2], os.Args[3]); why != nil {
 			fmt.Printf("%q\n", why)
 			os.Exit(1)
 		}
