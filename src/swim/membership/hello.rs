@@ -33,8 +33,8 @@ const RECENT_HANDSHAKES_MAX: usize = 8192;
 pub(crate) struct GossipHandshakes {
     key: [u64; 2],
     seeds: Vec<SocketAddr>,
-    /// Nonces of the pending join requests, oldest first.
-    asked: Vec<u128>,
+    /// Nonces of the pending join requests with their times, oldest first.
+    asked: Vec<(u128, Instant)>,
     due: Option<Instant>,
     /// The last sequence number sent to any unknown peer. Per-peer counters start here, so no peer sees a number twice.
     number: u64,
@@ -108,6 +108,13 @@ impl GossipHandshakes {
 
     pub(crate) fn new_session(&self, needs_handshake: bool) -> GossipSession {
         GossipSession { sent: self.number, needs_handshake, ..GossipSession::default() }
+    }
+
+    /// Ends a join request, and returns whether it was pending and recent. A nonce that stayed valid would let a recording
+    /// of its answer pass for a live process, and then all that this process has sent since.
+    pub(crate) fn take_nonce(&mut self, now: Instant, nonce: u128) -> bool {
+        let at = self.asked.iter().position(|(asked, _)| *asked == nonce);
+        at.is_some_and(|at| now.since(self.asked.remove(at).1) < 2 * CHALLENGE_PERIOD)
     }
 
     fn greet(&mut self, opened: &VerifiedDatagram<'_>, addr: SocketAddr) -> usize {
@@ -216,7 +223,7 @@ impl Membership {
             if self.hello.asked.len() >= 2 * SEEDS_MAX {
                 self.hello.asked.remove(0);
             }
-            self.hello.asked.push(nonce);
+            self.hello.asked.push((nonce, now));
             auth::begin(&mut self.packet);
             GossipMessage::Join { nonce }.write(&mut self.packet);
             // The join is as long as its answer, so that a forged
@@ -273,10 +280,9 @@ impl Membership {
         let (message, _) = wire::read(opened.body).map_err(|_| Reject::Malformed)?;
         match message {
             GossipMessage::Challenge { answers: Some(nonce), challenge } => {
-                let Some(at) = self.hello.asked.iter().position(|asked| *asked == nonce) else {
+                if !self.hello.take_nonce(now, nonce) {
                     return Err(Reject::Unasked);
-                };
-                self.hello.asked.remove(at);
+                }
                 let peer = GossipPeer::Greeted(self.hello.greet(opened, from));
                 self.send_echo(peer, challenge);
                 Ok(())

@@ -328,7 +328,10 @@ impl Membership {
             GossipMessage::Nack { nonce } => self.on_nack(peer, nonce),
             GossipMessage::Gossip | GossipMessage::Records => {}
             GossipMessage::Join { .. } => return Err(Reject::Unasked),
-            GossipMessage::Challenge { challenge, .. } => {
+            GossipMessage::Challenge { answers, challenge } => {
+                if let Some(nonce) = answers {
+                    self.hello.take_nonce(now, nonce);
+                }
                 self.send_echo(peer, challenge);
                 // The peer has ignored all datagrams that it got before the echo, so the tables have to be compared.
                 self.arm_sync(now, Some(id));

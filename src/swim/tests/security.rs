@@ -91,6 +91,26 @@ fn rule_1_recordings_change_nothing_before_and_after_restarts() {
     }
 }
 
+/// A member may know its seed already when the answer to its join arrives, or that answer may be lost.
+#[test]
+fn rule_1_an_unused_answer_to_a_join_does_not_revive_its_senders_process() {
+    for is_lost in [false, true] {
+        let mut net = Net::new(2);
+        // Both addresses lead to member 1, so member 0 gets two answers.
+        net.feed(0, Input::Join { seeds: vec![addr(1), addr(2)] });
+        let second = Sent { to: addr(1), ..net.record[1].clone() };
+        net.run(SECOND);
+        net.mute.extend(is_lost.then_some(1));
+        net.deliver(&second);
+        net.delivered.extend(net.record.last().cloned());
+        net.mute.clear();
+        net.run(if is_lost { SECOND * 20 } else { SECOND });
+        net.restart(1);
+        net.run(SECOND * 4);
+        replay_everything(&mut net);
+    }
+}
+
 #[test]
 fn rule_2_an_altered_or_misdirected_datagram_is_dropped_without_a_reply() {
     let mut net = Net::joined(3);
