@@ -40,8 +40,12 @@ struct Fleet {
 
 impl Fleet {
     fn start(name: &str) -> Option<Self> {
+        Self::start_with(name, |home| home)
+    }
+
+    fn start_with(name: &str, configure: fn(Home) -> Home) -> Option<Self> {
         let network = Network::try_new(3)?;
-        let homes = homes(&network, name);
+        let homes: Vec<_> = homes(&network, name).into_iter().map(configure).collect();
         let nodes = (1..).zip(&homes).map(|(node, home)| network.inside(node, || home.spawn())).collect();
         let fleet = Self { nodes, homes, network };
         wait_for_leader(&fleet.all());
@@ -196,14 +200,15 @@ fn a_leader_that_is_cut_off_refuses_changes_while_the_others_go_on() {
 
 #[test]
 fn a_node_that_was_away_for_long_catches_up_by_a_snapshot_and_disturbs_nobody() {
-    let Some(mut fleet) = Fleet::start("away") else { return };
+    // Only the node that returns may cause an election, not a busy machine that starves one of the other two.
+    let patient = |home: Home| home.set("cluster.raft.election_timeout_ms", "4000");
+    let Some(mut fleet) = Fleet::start_with("away", patient) else { return };
     let entries = std::env::var("HIGHWATER_ENTRIES").map_or(ENTRIES_AWAY, |n| n.parse().unwrap());
     let (led, [one, away]) = fleet.roles();
     for topic in ["first", "second"] {
         fleet.make(led, topic);
     }
     fleet.wait_for_agreement(&["first", "second"]);
-    let term = fleet.term(led);
     let before = fleet.revision(away).unwrap();
     fleet.network.cut(away, led);
     fleet.network.cut(away, one);
@@ -230,7 +235,7 @@ fn a_node_that_was_away_for_long_catches_up_by_a_snapshot_and_disturbs_nobody() 
         let has_logged = |node: usize, words| fleet.nodes[node - 1].log_text().contains(words);
         (has_logged(led, "it gets no metadata changes") && has_logged(away, "no heartbeats")).then_some(())
     });
-    let memory = fleet.nodes[led - 1].memory();
+    let (term, memory) = (fleet.term(led), fleet.nodes[led - 1].memory());
     fleet.network.heal();
     let began = Instant::now();
     wait_for("the node to catch up", || (fleet.revision(away).unwrap() >= before + entries).then_some(()));
