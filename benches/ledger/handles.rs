@@ -225,8 +225,8 @@ impl HandleUser {
             HandleSource::Remote(remote) => remote.queue("packers", ORDERS)?,
         };
         let queue = queue.open().wait()?;
-        // A partition's late reply may wait through several takes, but it is not asked again before that one is returned.
-        let mut asked_since_s = [monotonic_s(); ORDER_PARTITIONS as usize];
+        // A take may return jobs that were locked while the one before it ran.
+        let mut since_s = monotonic_s();
         while self.goes_on() {
             let began_s = monotonic_s();
             let Some(taken) = queue.take(1000).wait_for(REST) else { continue };
@@ -240,7 +240,6 @@ impl HandleUser {
                 *count += 1;
                 let accepts = !count.is_multiple_of(7);
                 let took = Vec::from_iter(jobs.iter().map(|job| (job.offset, text(job.value.as_deref()))));
-                let since_s = std::mem::replace(&mut asked_since_s[partition as usize], began_s);
                 self.note(json!(["took", partition, took, since_s, accepts]));
                 let offsets = Vec::from_iter(jobs.iter().map(|job| job.offset));
                 match if accepts { queue.accept(jobs) } else { queue.release(jobs) }.wait() {
@@ -249,6 +248,7 @@ impl HandleUser {
                     Err(error) => self.note_error("worker", &error),
                 }
             }
+            since_s = began_s;
             sleep(REST);
         }
         Ok(())

@@ -209,6 +209,7 @@ fn a_node_that_was_away_for_long_catches_up_by_a_snapshot_and_disturbs_nobody() 
         fleet.make(led, topic);
     }
     fleet.wait_for_agreement(&["first", "second"]);
+    let term = fleet.term(led);
     let before = fleet.revision(away).unwrap();
     fleet.network.cut(away, led);
     fleet.network.cut(away, one);
@@ -235,7 +236,7 @@ fn a_node_that_was_away_for_long_catches_up_by_a_snapshot_and_disturbs_nobody() 
         let has_logged = |node: usize, words| fleet.nodes[node - 1].log_text().contains(words);
         (has_logged(led, "it gets no metadata changes") && has_logged(away, "no heartbeats")).then_some(())
     });
-    let (term, memory) = (fleet.term(led), fleet.nodes[led - 1].memory());
+    let memory = fleet.nodes[led - 1].memory();
     fleet.network.heal();
     let began = Instant::now();
     wait_for("the node to catch up", || (fleet.revision(away).unwrap() >= before + entries).then_some(()));
