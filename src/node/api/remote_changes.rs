@@ -15,7 +15,8 @@ use crate::kafka::messages::admin::{
     CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteTopicsRequest,
 };
 use crate::kafka::messages::cluster::{
-    AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
+    AlterConfigsResource, AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
+    IncrementalAlterConfigsRequest,
 };
 use crate::kafka::messages::shares::{
     DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
@@ -28,6 +29,8 @@ const TIMEOUT_MS: i32 = CHANGE_TIMEOUT.as_millis() as i32;
 const RESPONSE_TIMEOUT: Duration = CHANGE_TIMEOUT.saturating_add(ANSWER_GRACE);
 const RETRY: Duration = Duration::from_millis(50);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+const SETTING_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_DURATION: &str = "share.record.lock.duration.ms";
 const RESOURCE_GROUP: i8 = 32;
 /// The member epoch with which a member leaves.
 const LEAVE_GROUP_EPOCH: i32 = -1;
@@ -104,6 +107,20 @@ pub async fn configure(env: &Arc<HandleEnv>, group: &str, settings: Vec<ConfigCh
         .responses
         .into_iter()
         .try_for_each(|returned| check(group, returned.error_code, returned.error_message))
+}
+
+/// Asks any node how long a share group's locks last. Returns `None` if none answers in time, or the user may not know.
+pub async fn lock_duration(env: &Arc<HandleEnv>, group: &str) -> Option<Duration> {
+    let resources = vec![DescribeConfigsResource {
+        resource_type: RESOURCE_GROUP,
+        resource_name: group.into(),
+        configuration_keys: Some(vec![LOCK_DURATION.into()]),
+    }];
+    let request = DescribeConfigsRequest { resources, ..Default::default() };
+    let response = env.timeout(SETTING_TIMEOUT, env.call_any(1..=4, SETTING_TIMEOUT, request)).await?.ok()?;
+    let mut configs = response.results.into_iter().flat_map(|returned| returned.configs);
+    let value = configs.find(|config| config.name == LOCK_DURATION)?.value?;
+    value.parse().ok().map(Duration::from_millis)
 }
 
 /// A share group consumes a topic once a member has been assigned a part of it. So one joins, and leaves again.

@@ -17,6 +17,7 @@ use crate::api::leader_calls::LeaderCalls;
 use crate::api::{remote_changes, service};
 use crate::handle::{Error, Result};
 use crate::metadata::command::{Edit, QueueChange};
+use crate::metadata::group_config::ShareSettings;
 use crate::metadata::image::Topic;
 use crate::metadata::request::{Reply, Request};
 
@@ -127,10 +128,21 @@ impl WorkerCalls {
         self.env.image().topic_by_id(self.topic.id).map_or(0, |topic| topic.partitions.len() as u32)
     }
 
+    /// Returns how long the group's locks last, unless no node tells that to a process without one.
+    pub async fn lock_duration(self: Arc<Self>) -> Option<Duration> {
+        match self.env.remote {
+            Some(_) => remote_changes::lock_duration(&self.env, &self.group).await,
+            None => Some(ShareSettings::of(self.env.image().config_of_group(&self.group)).lock),
+        }
+    }
+
+    pub fn leader(&self, index: u32) -> Option<NodeId> {
+        self.env.image().partition(self.topic.partition_id(PartitionIndex(index)))?.leader
+    }
+
     /// Returns a partition's leader, if that is another node.
     pub fn far_leader(&self, index: u32) -> Option<NodeId> {
-        let leader = self.env.image().partition(self.topic.partition_id(PartitionIndex(index)))?.leader;
-        leader.filter(|leader| *leader != self.env.node)
+        self.leader(index).filter(|leader| *leader != self.env.node)
     }
 
     fn woken(&self) -> MutexGuard<'_, Option<BTreeSet<u32>>> {

@@ -202,6 +202,9 @@ impl Queue {
 
     /// Finishes jobs. Once that has succeeded, they never come again. If a lock has expired or a leader has changed, it
     /// fails with [`ErrorKind::Evicted`], and the jobs of that partition come again.
+    ///
+    /// Success means that the jobs are finished, not that this worker alone has done them: a job that is finished
+    /// already, like all before it in its partition, is confirmed to any worker, as in Kafka.
     pub fn accept<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>) -> Pending<()> {
         self.settle(jobs, AcknowledgeType::Accept)
     }

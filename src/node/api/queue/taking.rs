@@ -1,7 +1,8 @@
 //! How a worker finds jobs in the partitions of one topic.
 //!
 //! It asks one partition at a time, so that it locks no more jobs than the program wants. Only if that one is silent does
-//! it ask the next as well. Jobs that then come late wait here for the next take.
+//! it ask the next as well. Jobs that then come late wait here for a later take, but no longer than their locks last:
+//! after that, another worker may have finished them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
@@ -27,6 +28,8 @@ const TAKE_BYTES: u32 = 8 << 20;
 const PATIENCE: Duration = Duration::from_millis(100);
 /// The least time between two questions to the coordinator.
 const INQUIRY_PAUSE: Duration = Duration::from_millis(250);
+/// No group has shorter locks, so younger jobs need no look at its settings.
+const LOCK_DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// Each partition is in one of `due`, `waiting` and `asked`.
 #[derive(Default)]
@@ -37,7 +40,8 @@ pub(super) struct TakeState {
     waiting: FuturesUnordered<BoxFuture<'static, u32>>,
     /// The partitions that have not replied yet, with their leaders if those are other nodes.
     asked: BTreeMap<u32, Option<NodeId>>,
-    replies: FuturesUnordered<BoxFuture<'static, (u32, Replied)>>,
+    /// Each reply comes with its partition, and the time when that was asked.
+    replies: FuturesUnordered<BoxFuture<'static, (u32, Instant, Replied)>>,
     /// The partition that was asked last, and until when no other is.
     awaited: Option<(u32, Instant)>,
     /// Fires at that time at the latest. It is not moved for each take.
@@ -45,7 +49,33 @@ pub(super) struct TakeState {
     /// The coordinator's answer to whether the group still exists, and when it may be asked again.
     inquiry: Option<BoxFuture<'static, Result<()>>>,
     next_inquiry: Option<Instant>,
+    locked: Option<LockedJobs>,
+}
+
+/// The jobs of one reply that no take has returned yet.
+struct LockedJobs {
     jobs: Vec<Job>,
+    partition: u32,
+    leader: NodeId,
+    /// The locks began no earlier. The reply's arrival would be no bound, since the network may have held it up.
+    asked_at: Instant,
+    /// The group's setting. Its lookup is kept here, so that a dropped take does not begin it again.
+    lock_duration: Option<Duration>,
+    lookup: Option<BoxFuture<'static, Option<Duration>>>,
+}
+
+impl LockedJobs {
+    /// Whether the locks may have expired, or have ended with their leader.
+    async fn are_stale(&mut self, calls: &Arc<WorkerCalls>) -> bool {
+        let age = || calls.env.now().since(self.asked_at);
+        if self.lock_duration.is_none() && age() >= LOCK_DURATION_MIN {
+            self.lookup.get_or_insert_with(|| Arc::clone(calls).lock_duration().boxed());
+            // Without the setting the jobs are kept. Dropped ones could stay locked for hours.
+            self.lock_duration = Some(some(&mut self.lookup).await.unwrap_or(Duration::MAX));
+        }
+        let has_expired = self.lock_duration.is_some_and(|duration| age() >= duration);
+        has_expired || calls.leader(self.partition).is_some_and(|leader| leader != self.leader)
+    }
 }
 
 async fn some<F: Future + Unpin>(future: &mut Option<F>) -> F::Output {
@@ -63,7 +93,10 @@ impl TakeState {
     /// Waits for jobs. Returns `None` if the topic was deleted.
     pub async fn take(&mut self, calls: &Arc<WorkerCalls>, count: usize) -> Result<Option<Vec<Job>>> {
         let (_taking, mut images) = (calls.begin_taking(), calls.env.images.clone());
-        while self.jobs.is_empty() {
+        loop {
+            if let Some(jobs) = self.take_locked(calls, count).await {
+                return Ok(Some(jobs));
+            }
             images.mark_unchanged();
             if calls.check_topic().is_err() {
                 return Ok(None);
@@ -71,15 +104,26 @@ impl TakeState {
             self.ask(calls, count);
             tokio::select! {
                 biased;
-                Some((index, replied)) = self.replies.next() => self.on_reply(calls, index, replied)?,
+                Some((index, asked_at, replied)) = self.replies.next() => self.on_reply(calls, index, asked_at, replied)?,
                 verdict = some(&mut self.inquiry) => verdict?,
                 Some(index) = self.waiting.next() => self.due.push_back(index),
                 () = some(&mut self.alarm) => {}
                 changed = images.changed() => changed.map_err(|_| Error::stopped())?,
             }
         }
-        let rest = self.jobs.split_off(count.min(self.jobs.len()));
-        Ok(Some(std::mem::replace(&mut self.jobs, rest)))
+    }
+
+    /// Returns jobs that have come already. Stale ones are dropped, and their leader delivers them again.
+    async fn take_locked(&mut self, calls: &Arc<WorkerCalls>, count: usize) -> Option<Vec<Job>> {
+        let locked = self.locked.as_mut()?;
+        if locked.are_stale(calls).await {
+            self.locked = None;
+            return None;
+        }
+        let rest = locked.jobs.split_off(count.min(locked.jobs.len()));
+        let jobs = std::mem::replace(&mut locked.jobs, rest);
+        self.locked.take_if(|locked| locked.jobs.is_empty());
+        Some(jobs).filter(|jobs| !jobs.is_empty())
     }
 
     /// Asks the next partition, if it is time for that.
@@ -96,8 +140,8 @@ impl TakeState {
         {
             let records = count.try_into().unwrap_or(u32::MAX);
             let take = QueueRequest::Take(TakeLimits { records, bytes: TAKE_BYTES, has_company: false });
+            self.replies.push(calls.call(index, take).map(move |replied| (index, now, replied)).boxed());
             self.asked.insert(index, calls.far_leader(index));
-            self.replies.push(calls.call(index, take).map(move |replied| (index, replied)).boxed());
             self.awaited = Some((index, now + PATIENCE));
         }
         if let Some((_, until)) = self.awaited.filter(|_| !self.due.is_empty()) {
@@ -105,8 +149,14 @@ impl TakeState {
         }
     }
 
-    fn on_reply(&mut self, calls: &Arc<WorkerCalls>, index: u32, replied: Replied) -> Result<()> {
-        self.asked.remove(&index);
+    fn on_reply(
+        &mut self,
+        calls: &Arc<WorkerCalls>,
+        index: u32,
+        asked_at: Instant,
+        replied: Replied,
+    ) -> Result<()> {
+        let leader = self.asked.remove(&index).flatten().unwrap_or(calls.env.node);
         self.awaited.take_if(|(awaited, _)| *awaited == index);
         if let Ok((QueueReply::Taken { acquired, .. }, records)) = replied {
             self.inquiry = None;
@@ -117,7 +167,15 @@ impl TakeState {
             // Those whose watches have ended come first, or a busy partition would starve them.
             self.due.extend(std::iter::from_fn(|| self.waiting.next().now_or_never()?));
             self.due.push_back(index);
-            self.jobs = jobs(calls, index, &acquired, records)?;
+            let jobs = jobs(calls, index, &acquired, records)?;
+            self.locked = Some(LockedJobs {
+                jobs,
+                partition: index,
+                leader,
+                asked_at,
+                lock_duration: None,
+                lookup: None,
+            });
             return Ok(());
         }
         self.waiting.push(calls.env.sleep(RETRY_BACKOFF).map(move |()| index).boxed());
@@ -156,5 +214,80 @@ impl TakeState {
                 _ => Ok(()),
             }
         }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::tests::builder;
+    use crate::api::{Engine, Queue, Record, Remote, Topic};
+    use crate::handle::block_on;
+
+    fn publish(engine: &Engine, value: &str) {
+        engine.producer("jobs").open().unwrap().publish(Record::new(value)).wait().unwrap();
+    }
+
+    fn take_one(queue: &Queue) -> Job {
+        queue.take(1).wait_for(Duration::from_secs(20)).expect("a job comes").unwrap().remove(0)
+    }
+
+    /// Runs `test` with a worker of a node, and with one of a `Remote`. The job at offset 1 is locked for the worker,
+    /// and the reply waits, as it does if a take has returned another partition's jobs first.
+    fn with_late_reply(name: &str, lock_ms: u32, test: impl Fn(&Engine, &Queue)) {
+        for is_remote in [false, true] {
+            let folder = std::env::temp_dir().join(format!("highwater-{name}-{}", std::process::id()));
+            let engine = builder(&folder).start().unwrap();
+            engine.create_topic(Topic::new("jobs").partitions(1)).wait().unwrap();
+            ["first", "late"].into_iter().for_each(|value| publish(&engine, value));
+            let remote = Remote::connect(&engine.addresses().clients.unwrap().to_string()).unwrap();
+            let queue =
+                if is_remote { remote.queue("g", "jobs").unwrap() } else { engine.queue("g", "jobs") };
+            let queue = queue.setting("share.auto.offset.reset", "earliest");
+            let queue = queue.setting("share.record.lock.duration.ms", lock_ms).open().wait().unwrap();
+            queue.accept([&take_one(&queue)]).wait().unwrap();
+
+            let calls = queue.calls();
+            queue.worker.try_lock().unwrap().taking.ask(&calls, 1);
+            let (reply, _) = block_on(calls.call(0, QueueRequest::Describe)).unwrap();
+            assert!(matches!(&reply, QueueReply::Status(status) if status.in_flight == 1), "{reply:?}");
+            test(&engine, &queue);
+            drop((queue, calls, remote, engine));
+            std::fs::remove_dir_all(&folder).unwrap();
+        }
+    }
+
+    #[test]
+    fn late_job_that_another_worker_has_accepted_does_not_come_again() {
+        with_late_reply("late-expired", 2000, |engine, stalled| {
+            let other = engine.queue("g", "jobs").open().wait().unwrap();
+            let job = take_one(&other);
+            assert_eq!((job.offset, job.delivery), (1, 2), "the first lock has expired");
+            other.accept([&job]).wait().unwrap();
+            assert_eq!(stalled.accept([&job]).wait(), Ok(()), "a finished job is confirmed to any worker");
+            drop(other);
+            publish(engine, "next");
+            assert_eq!(take_one(stalled).offset, 2, "the job came again after it was accepted");
+        });
+    }
+
+    #[test]
+    fn late_job_comes_while_its_lock_lasts() {
+        with_late_reply("late-locked", 600_000, |engine, queue| {
+            block_on(engine.env.sleep(LOCK_DURATION_MIN));
+            let job = take_one(queue);
+            assert_eq!((job.offset, job.delivery), (1, 1));
+            queue.accept([&job]).wait().unwrap();
+        });
+    }
+
+    #[test]
+    fn late_job_of_a_former_leader_is_dropped() {
+        with_late_reply("late-deposed", 600_000, |engine, queue| {
+            // The one node cannot lose the partition, so the worker is told that it had asked another.
+            queue.worker.try_lock().unwrap().taking.asked.insert(0, Some(NodeId(99)));
+            publish(engine, "next");
+            assert_eq!(take_one(queue).offset, 2);
+        });
     }
 }

@@ -20,7 +20,7 @@ fn free_address() -> String {
     addresses.find(|address| std::net::TcpListener::bind(address).is_ok()).expect("it never ends")
 }
 
-fn builder(folder: &std::path::Path) -> EngineBuilder {
+pub(super) fn builder(folder: &std::path::Path) -> EngineBuilder {
     let settings = [
         ("cluster.client_addr", &*free_address()),
         ("admin.addr", "none"),
