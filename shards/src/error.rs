@@ -72,9 +72,11 @@ pub enum PartitionError {
     /// The deadline passed before enough replicas confirmed the operation. It may still take effect.
     #[error("the deadline passed before enough replicas had the records")]
     TimedOut,
-    /// The disk is full. Appends are accepted again once there is space.
+    /// The disk of the leader, or of a follower that the ISR needs, is full or below its floor. Appends are accepted again
+    /// once there is space.
     #[error(
-        "the disk is full, so the journal accepts no records; free some space, and the node continues by itself"
+        "the disk is full or below its floor, on the leader or an in-sync replica; delete records or free some space, and \
+         the node continues by itself"
     )]
     StorageFull,
     /// A queue of the shard is full, or its journal is not ready. The client should retry.

@@ -301,6 +301,12 @@ pub trait Front: Sized + 'static {
         None
     }
 
+    /// Whether a topic takes records below the disk's floor, because other logs are trimmed or ended through it.
+    #[doc(hidden)]
+    fn ignores_floor(view: &Self::View, topic: TopicId) -> bool {
+        Self::topic_name(view, topic).is_some_and(|name| name.starts_with("__"))
+    }
+
     /// Returns the protocol's cumulative counters for this shard.
     fn stats(&self) -> FrontStats {
         FrontStats::default()

@@ -390,6 +390,22 @@ pub enum DiskOp {
         /// One of the file's names.
         segment: SegmentName,
     },
+    /// Asks how many bytes are free. If the journal and the partitions are on two disks, the fuller one counts.
+    MeasureSpace {
+        /// Identifies the operation in its completion event.
+        op: OpNo,
+    },
+}
+
+impl DiskOp {
+    /// Returns how much of the disk's free space the operation may take.
+    pub(super) fn allocated_bytes(&self) -> u64 {
+        match self {
+            Self::Prepare { size, .. } | Self::Allocate { size, .. } => *size,
+            Self::Put { parts, .. } => parts.iter().map(|part| part.len() as u64).sum(),
+            _ => 0,
+        }
+    }
 }
 
 /// The bulk that a disk is given at a time beside small durable appends, until a better figure is known.
@@ -488,6 +504,13 @@ pub enum DiskEvent {
         /// The number of the file's names, and its size in bytes.
         result: Result<(u64, u64), DiskError>,
     },
+    /// The result of [`DiskOp::MeasureSpace`].
+    SpaceMeasured {
+        /// The number of the completed operation.
+        op: OpNo,
+        /// The free bytes.
+        result: Result<u64, DiskError>,
+    },
 }
 
 impl DiskEvent {
@@ -515,7 +538,8 @@ impl DiskEvent {
             | Self::Done { op, .. }
             | Self::FolderListed { op, .. }
             | Self::FoldersListed { op, .. }
-            | Self::LinksCounted { op, .. } => *op,
+            | Self::LinksCounted { op, .. }
+            | Self::SpaceMeasured { op, .. } => *op,
         }
     }
 }

@@ -191,6 +191,17 @@ impl Partition {
         leader.in_sync.stalled.clone()
     }
 
+    /// Follows [`Self::set_stalled`] with the followers whose disks are full, and returns those that are left out too.
+    pub(crate) fn set_full(&mut self, is_full: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let PartitionRole::Leader(leader) = &mut self.role else { return Vec::new() };
+        leader.in_sync.leave_out(self.config.isr_min, is_full)
+    }
+
+    /// Whether the ISR stays large enough without the members that `leave`. Returns `None` if no member does.
+    pub(crate) fn can_do_without(&self, leaves: impl Fn(NodeId) -> bool) -> Option<bool> {
+        self.in_sync()?.can_do_without(self.config.isr_min, leaves)
+    }
+
     /// Makes a leader refuse records, or take them again. Returns whether that is a change.
     pub(crate) fn set_resigning(&mut self, is_resigning: bool) -> bool {
         let PartitionRole::Leader(leader) = &mut self.role else { return false };

@@ -41,6 +41,7 @@ use crate::log::Note;
 use crate::log::disk::OpNo;
 use crate::log::journal::{JournalTruncation, OnDamage, RecoveryReport};
 use crate::log::storage::budgets::Budgets;
+use crate::log::storage::space::DiskSpace;
 use crate::log::storage::{RecoverySource, StorageConfig, StorageEvent, StorageReport};
 use crate::mail::copy::CopyRole;
 use crate::mail::tier::TierCommand;
@@ -263,6 +264,10 @@ impl<F: Front> TopicLookup for ViewTopics<F> {
         F::topic_name(&self.0, topic)
     }
 
+    fn ignores_floor(&self, topic: TopicId) -> bool {
+        F::ignores_floor(&self.0, topic)
+    }
+
     fn owner(&self, partition: PartitionId) -> Option<ShardId> {
         F::local_shard(&self.0, partition)
     }
@@ -363,6 +368,14 @@ impl<F: Front> Shard<F> {
     pub fn with_budgets(mut self, budgets: &Budgets) -> Self {
         self.replicas.storage.share(budgets);
         self.replication.share_catch_up_pacer(budgets.catch_up.clone());
+        self
+    }
+
+    /// Makes the shard refuse producers while the disk is below the floor of `space`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_space(mut self, space: &DiskSpace) -> Self {
+        self.replicas.storage.set_space(space);
         self
     }
 

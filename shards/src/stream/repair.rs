@@ -2,7 +2,7 @@
 //!
 //! A follower sends them only to a node whose registration says that it knows them. A leader sends them only for a
 //! subscription that came with a [`ReplicaLogInfo`]. Those from 36 on need feature level 7. Each begins with the subscription's
-//! handle, which `Stalled` does not use. An epoch of -1 is none.
+//! handle, which `Stalled` and `BelowFloor` do not use. An epoch of -1 is none.
 //!
 //! ```text
 //! LogInfo         32   joined i32, last_epoch i32, log_start u64, log_end u64, high_watermark u64, cleaned u64, flags u8
@@ -16,9 +16,10 @@
 //! StartAnew       40
 //! EpochsRequest   48
 //! EpochsResponse  49   joined i32, high_watermark u64, end u64, count u32, then for each: epoch i32, start u64
+//! BelowFloor      50   is_below u8
 //! ```
 //!
-//! Those from 48 on need feature level 10.
+//! Those from 48 on need feature level 10, and `BelowFloor` needs level 15.
 
 use bytes::{BufMut, Bytes};
 
@@ -135,6 +136,8 @@ pub(crate) enum RepairMessage {
     Diverges(EpochEnd),
     /// The sender's disk stands still. It repeats this for as long as that lasts.
     Stalled,
+    /// Whether the follower's disk is below its floor. It repeats this for as long as that lasts.
+    BelowFloor(bool),
     /// A leader whose disk stands still asks the follower to take the lead.
     OfferLeadership,
     /// A leader before feature level 10 lets a follower with holes empty its log. Followers recopy instead.
@@ -166,6 +169,7 @@ impl Encoder {
             RepairMessage::ResetLog => 40,
             RepairMessage::EpochsRequest => 48,
             RepairMessage::EpochsResponse(_) => 49,
+            RepairMessage::BelowFloor(_) => 50,
         };
         self.put(kind, |out| {
             out.put_u32(handle.0);
@@ -206,6 +210,7 @@ impl Encoder {
                     out.put_i32(wire(*last_epoch));
                 }
                 RepairMessage::EpochsRequest => {}
+                RepairMessage::BelowFloor(is_below) => out.put_u8(u8::from(*is_below)),
                 RepairMessage::EpochsResponse(e) => {
                     out.put_i32(wire(e.joined));
                     [e.high_watermark, e.end].iter().for_each(|o| out.put_u64(o.0));
@@ -236,7 +241,7 @@ fn epoch(fields: &mut FrameCursor<'_>) -> Result<Option<LeaderEpoch>, StreamErro
 
 impl<M: Message> Message for WithRepair<M> {
     fn read(kind: u8, f: &mut FrameCursor<'_>) -> Result<Self, StreamError> {
-        if !(32..=40).contains(&kind) && !(48..=49).contains(&kind) {
+        if !(32..=40).contains(&kind) && !(48..=50).contains(&kind) {
             return M::read(kind, f).map(Self::Plain);
         }
         let handle = f.handle()?;
@@ -290,6 +295,7 @@ impl<M: Message> Message for WithRepair<M> {
             }
             48 => RepairMessage::EpochsRequest,
             49 => RepairMessage::EpochsResponse(EpochsResponse::read(f)?),
+            50 => RepairMessage::BelowFloor(f.u8()? != 0),
             38 => RepairMessage::Stalled,
             39 => RepairMessage::OfferLeadership,
             _ => RepairMessage::ResetLog,
@@ -332,6 +338,7 @@ mod tests {
             tail,
             RepairMessage::Diverges(EpochEnd { epoch, end }),
             RepairMessage::Stalled,
+            RepairMessage::BelowFloor(true),
             RepairMessage::OfferLeadership,
             RepairMessage::ResetLog,
         ]

@@ -51,6 +51,8 @@ use super::security::login::LoginState;
 use super::shares::{self, ShareFetch, ShareSessions};
 use super::{groups, metadata, operations, replicas, security, throttles, transactions};
 use highwater_metadata::request::{Reply, Request};
+use highwater_metadata::services::Purpose;
+use highwater_metadata::slots::is_internal;
 use highwater_metadata::topic_config::timestamp_ahead_ms_max;
 
 /// The state of one connection.
@@ -177,6 +179,11 @@ impl Front for Kafka {
 
     fn topic_name(view: &Self::View, topic: TopicId) -> Option<&str> {
         view.topic_by_id(topic).map(|topic| &*topic.name)
+    }
+
+    fn ignores_floor(view: &Self::View, topic: TopicId) -> bool {
+        let topic = view.topic_by_id(topic);
+        topic.is_some_and(|topic| is_internal(&topic.name) || Purpose::of(topic) == Some(Purpose::Snapshots))
     }
 
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Session {

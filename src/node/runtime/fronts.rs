@@ -452,6 +452,10 @@ impl Front for Fronts {
         Kafka::topic_name(view, topic)
     }
 
+    fn ignores_floor(view: &Self::View, topic: TopicId) -> bool {
+        Kafka::ignores_floor(view, topic)
+    }
+
     fn stats(&self) -> FrontStats {
         self.kafka.stats()
     }

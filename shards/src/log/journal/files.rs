@@ -64,6 +64,8 @@ pub(super) struct JournalFiles {
     /// Whether partitions are currently *adopting* full journal files, that is, keeping them as segments. Adopted files
     /// cannot be recycled.
     pub is_adopting: bool,
+    /// Whether the disk is short of space, so that the journal keeps as few files as it can.
+    pub is_lean: bool,
     /// Whether the most recent file was created so late that writes had to wait for it. If so, the next file skips
     /// zero-filling to be ready sooner.
     pub was_late: bool,
@@ -131,6 +133,7 @@ impl JournalFiles {
             bytes: config.file_bytes,
             spares_max: config.spare_files_max,
             is_adopting: false,
+            is_lean: false,
             was_late: false,
             ready,
             begun: VecDeque::new(),
@@ -183,7 +186,17 @@ impl JournalFiles {
     /// can fill a file faster than a busy disk creates the next.
     pub fn ahead(&self) -> u64 {
         // A failed attempt is repeated even if adoption has ended since.
-        if self.is_adopting || self.has_creation_failed() { 3 } else { 1 }
+        if !self.is_lean && (self.is_adopting || self.has_creation_failed()) { 3 } else { 1 }
+    }
+
+    fn spares_max(&self) -> usize {
+        if self.is_lean { self.spares_max.min(1) } else { self.spares_max }
+    }
+
+    /// Returns the number of released files that stay until the header of a new file says so.
+    pub fn awaiting_header(&self) -> usize {
+        let named = self.begun.back().map_or(self.oldest, |(last, _)| last.oldest);
+        self.spares.keys().filter(|&&file| file >= named).count()
     }
 
     pub fn mark_adopted(&mut self, file: FileNo) {
@@ -199,7 +212,7 @@ impl JournalFiles {
         let is_taken = self.spares.contains_key(&file)
             || self.removing.is_some_and(|(_, removing)| removing == file)
             || matches!(self.creation, Some(FileCreation { method: CreationMethod::Recycle(from), .. }) if from == file);
-        file < self.free_below && !is_taken && self.usable_spares() < self.spares_max
+        file < self.free_below && !is_taken && self.usable_spares() < self.spares_max()
     }
 
     pub fn take_back(&mut self, file: FileNo) {
@@ -271,6 +284,10 @@ impl JournalFiles {
 
     /// Returns the next disk operation, which either creates the file `wanted` or removes a surplus spare file.
     pub fn next_op(&mut self, now: Instant, wanted: Option<FileNo>, ops: &mut OpCounter) -> Option<DiskOp> {
+        if self.is_lean && wanted.is_none() {
+            // The file that could not be made is no longer needed.
+            self.create_retry_at = None;
+        }
         if let Some(file) = wanted
             && self.creation.is_none()
             && self.create_retry_at.is_none_or(|at| at <= now)
@@ -327,7 +344,7 @@ impl JournalFiles {
     /// many spares, the oldest is chosen.
     fn surplus(&self) -> Option<FileNo> {
         let misfit = self.free_spare(|bytes, full| bytes != full);
-        let is_too_many = self.usable_spares() > self.spares_max;
+        let is_too_many = self.usable_spares() > self.spares_max();
         misfit.or_else(|| self.free_spare(|_, _| is_too_many))
     }
 

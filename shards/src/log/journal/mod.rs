@@ -372,6 +372,16 @@ impl Journal {
         }
     }
 
+    /// Tells the journal whether the disk is short of space. If so, it keeps no more files than it needs.
+    pub(super) fn set_lean(&mut self, now: Instant, is_lean: bool) {
+        let Some(writer) = self.running() else { return };
+        writer.files.is_lean = is_lean;
+        // While producers are refused, the current file would hardly ever fill.
+        if is_lean && writer.files.awaiting_header() > 1 {
+            writer.roll_file(now);
+        }
+    }
+
     /// Records that a full journal file is about to become a segment, through a hard link. The journal later unlinks
     /// the file instead of recycling it.
     pub(super) fn mark_adopted(&mut self, file: FileNo) {

@@ -6,8 +6,8 @@
 //!
 //! - Each log's batches fill at least `1 / SHARES_MAX` of the file. A *small* share, down to `1 / SMALL_SHARES_MAX`,
 //!   will do if it lies in long runs, and the shard has fewer than [`SEGMENTS_MAX`] segments.
-//! - Together, their batches fill at least three quarters of the file.
-//! - The logs have the same retention settings.
+//! - Together, their batches fill so much of the file that it needs no evacuation: four fifths.
+//! - The logs have the same retention settings and, under a limit on size, similar rates.
 //!
 //! Logs that qualified are expected to fill the next file too. They keep their new batches in memory and wait until
 //! that file is full. The wait ends early on shutdown, when memory or journal space runs low, or after [`WAIT_MAX`].
@@ -34,13 +34,14 @@ use super::agenda::Agenda;
 use super::backlog::Backlog;
 use super::core::StorageCore;
 use super::disk_queue::StorageOp;
+use super::evacuation::is_sparse;
 use super::index::GrowingIndex;
 use super::log::{PartitionLog, TailBatch};
 use super::removal::LogRemovals;
 use super::task::{LogTask, SegmentMove};
 use super::writes::close_index;
 use crate::log::adopted::LayoutBuilder;
-use crate::log::disk::{DiskError, DiskOp, FileName, SECTOR, SegmentName};
+use crate::log::disk::{DiskError, DiskOp, FileName, SegmentName};
 use crate::log::journal::FilledFile;
 use crate::log::segment::format::SegmentHeader;
 use crate::log::{Lsn, Slot, adopted};
@@ -207,15 +208,16 @@ impl Adoptions {
                 && config.segment_ms >= WAIT_MAX.as_millis() as i64
         });
         let Some(&(.., largest)) = shares.iter().max_by_key(|share| share.1) else { return Vec::new() };
-        let mean = shares.iter().map(|share| share.1).sum::<u64>() / shares.len() as u64;
+        // The share that an average byte belongs to. One hot log raises it, however many slow ones there are.
+        let squares: u128 = shares.iter().map(|share| u128::from(share.1).pow(2)).sum();
+        let mean = (squares / shares.iter().map(|share| u128::from(share.1)).sum::<u128>().max(1)) as u64;
         // A file stays until its last name is gone. Under a limit on size, a slower log would keep it for longer.
         shares.retain(|(_, bytes, config)| {
             (config.delete, config.retention_ms, config.retention_bytes)
                 == (largest.delete, largest.retention_ms, largest.retention_bytes)
                 && (config.retention_bytes.is_none() || *bytes >= mean / 3)
         });
-        let room = file_bytes - SECTOR as u64;
-        if shares.iter().map(|share| share.1).sum::<u64>() < room / 4 * 3 {
+        if is_sparse(shares.iter().map(|share| share.1).sum(), file_bytes) {
             return Vec::new();
         }
         shares.into_iter().map(|(slot, bytes, _)| (slot, bytes)).collect()
@@ -320,7 +322,7 @@ impl Adoptions {
         let work =
             SegmentMove { upto, end: segment.end, segment, is_new: true, index, in_flight, failed: None };
         agenda.moves.set_task(core, slot, LogTask::Move(work));
-        agenda.evacuator.on_share(core, segment.bytes);
+        agenda.evacuator.on_adopted(core.now);
         let parts = vec![layout.to_bytes()];
         core.issue(StorageOp::PutIndex(slot), |op| DiskOp::Put {
             op,

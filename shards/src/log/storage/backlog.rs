@@ -73,7 +73,11 @@ impl Backlog {
         if has_room && journal.live_bytes() < live_max && !checkpoint.is_needed() {
             return Ok(());
         }
-        Err(if core.is_disk_full() { AppendRefused::Full } else { AppendRefused::Overloaded })
+        Err(if core.is_disk_full() || core.lacks_space() {
+            AppendRefused::Full
+        } else {
+            AppendRefused::Overloaded
+        })
     }
 
     /// Whether an append of `len` bytes must wait for the disk to catch up. Any of these makes the append wait:
@@ -129,6 +133,7 @@ impl Backlog {
     pub fn has_room_to_wait(&self, core: &StorageCore) -> bool {
         let Some(journal) = &core.journal else { return false };
         !core.is_stopping()
+            && !core.space.is_tight()
             && !self.is_under_pressure
             && self.memory_bytes() <= core.config.tail_bytes_max.max(core.config.unmoved_bytes_max)
             && self.unmoved_bytes <= core.config.unmoved_bytes_soft + journal.stats().unflushed_bytes

@@ -13,6 +13,9 @@
 //! - For the final checkpoint of a clean shutdown, the target is the end of the journal.
 //! - High-volume logs may hold back the batches in the current journal file (`adoption.rs`). The target is then the end
 //!   of the previous file, so that the checkpoint need not wait for those batches.
+//!
+//! A full disk stops phase 1. If replaced segments wait to be removed, a *partial* checkpoint then goes on with what the
+//! segments hold. It releases less of the journal, and does not count for those who have asked for a checkpoint.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -21,7 +24,7 @@ use litemap::LiteMap;
 
 use super::agenda::Agenda;
 use super::checkpoint_requests::CheckpointRequests;
-use super::core::StorageCore;
+use super::core::{NO_SPACE_RETRY, StorageCore};
 use super::damage::Damages;
 use super::disk_queue::StorageOp;
 use super::log::{PartitionLog, state_of};
@@ -74,6 +77,10 @@ pub(super) struct Checkpointer {
     pause_ends_at: Option<Instant>,
     /// Whether the checkpoint in progress is the final checkpoint of a clean shutdown.
     is_last: bool,
+    /// Whether the checkpoint in progress has not reached its target.
+    is_partial: bool,
+    /// No checkpoint begins before this time, because the last one has found no room.
+    retry_at: Instant,
     /// Whether the final checkpoint of a clean shutdown is complete.
     is_clean: bool,
     /// Partitions that were deleted after the checkpoint in progress recorded them. The checkpoint skips them from then
@@ -192,6 +199,7 @@ impl Checkpointer {
         // Adopted files need no sync, so checkpoints cost little and come twice as often.
         let bytes = core.config.checkpoint_bytes
             / if waits_after.is_some() && core.counts.segments <= FEW_SEGMENTS { 2 } else { 1 };
+        let bytes = if core.space.is_tight() { bytes.min(core.config.journal.file_bytes) } else { bytes };
         // Only whole journal files are released. If the journal exceeds
         // the limit by less than a file, there may be none to release.
         let releasable = bytes + core.config.journal.file_bytes;
@@ -209,7 +217,10 @@ impl Checkpointer {
             || agenda.obsolete.due().is_some_and(|at| at <= core.now);
         let is_settling = core.is_settling() && !self.is_clean;
         let may = (!core.is_stopping() && is_due) || (is_settling && is_settled);
-        if !may || core.is_disk_full() {
+        if !may
+            || core.now < self.retry_at
+            || (core.no_space_until().is_some() && !may_be_partial(core, agenda))
+        {
             return;
         }
         // After a clean checkpoint, the next start does not search folders for leftover files.
@@ -220,7 +231,7 @@ impl Checkpointer {
             true => Lsn { chunk: u64::MAX, entry: u32::MAX },
             false => Lsn { chunk: waits_after.unwrap_or(core.flushed), entry: u32::MAX },
         };
-        self.is_last = is_last;
+        (self.is_last, self.is_partial) = (is_last, false);
         self.flushed_at_last = core.flushed;
         agenda.checkpoint.on_begun();
         self.replaced.clear();
@@ -240,6 +251,9 @@ impl Checkpointer {
         if let CheckpointPhase::Moving { target } = self.state {
             let first = agenda.moves.first_unmoved();
             if first.is_none_or(|first| first > target) && self.may_sync(agenda, removals) {
+                self.begin_syncs(core, agenda, first);
+            } else if core.holds_moves() && may_be_partial(core, agenda) {
+                self.is_partial = true;
                 self.begin_syncs(core, agenda, first);
             }
         }
@@ -261,7 +275,7 @@ impl Checkpointer {
 
     /// Returns the time at which the next checkpoint is due if nothing more is appended.
     pub fn due(&self, core: &StorageCore, agenda: &Agenda) -> Option<Instant> {
-        let may = core.is_serving() && !core.is_disk_full();
+        let may = core.is_serving() && (core.no_space_until().is_none() || may_be_partial(core, agenda));
         if !may || !matches!(self.state, CheckpointPhase::Idle) {
             return None;
         }
@@ -269,6 +283,7 @@ impl Checkpointer {
             .into_iter()
             .flatten()
             .min()
+            .map(|at| at.max(self.retry_at))
     }
 
     fn begin_syncs(&mut self, core: &StorageCore, agenda: &mut Agenda, first: Option<Lsn>) {
@@ -537,6 +552,10 @@ impl Checkpointer {
 
     fn on_failed(&mut self, core: &StorageCore, agenda: &mut Agenda) {
         agenda.obsolete.on_checkpoint_failed(core.now);
+        self.retry_at = core.now + NO_SPACE_RETRY;
+        if agenda.obsolete.awaits_checkpoint() {
+            core.space.want_reserve(0);
+        }
         // The next checkpoint is due as soon as the disk has room.
         self.journal_bytes_at_last = 0;
     }
@@ -562,7 +581,9 @@ impl Checkpointer {
             Err(error) => return core.fail(FatalReason::CheckpointFailed { error }),
         }
         core.counts.checkpoints += 1;
-        agenda.checkpoint.on_completed();
+        if !self.is_partial {
+            agenda.checkpoint.on_completed();
+        }
         self.is_clean = self.is_last;
         let journal = core.journal.as_mut().expect("a running log has a journal");
         journal.release(resume);
@@ -590,6 +611,11 @@ impl Checkpointer {
         let is_needed = |removed: &Offset| log.is_some_and(|log| *removed > log.cleaned.max(log.start));
         Some(replicas.removed(slot)).filter(is_needed).unwrap_or_default()
     }
+}
+
+/// Whether a checkpoint frees space even without moves. After damage to the journal, only a whole one may follow.
+fn may_be_partial(core: &StorageCore, agenda: &Agenda) -> bool {
+    agenda.obsolete.awaits_checkpoint() && !agenda.checkpoint.is_needed() && !core.is_stopping()
 }
 
 /// Returns how many syncs a checkpoint may have in flight now.

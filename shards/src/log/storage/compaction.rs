@@ -133,6 +133,14 @@ impl Compactor {
         self.bandwidth.shared = Some((pacer, Instant::ZERO));
     }
 
+    /// Cancels the running job, which the disk has no room for, and keeps it from beginning again at once.
+    pub fn give_up(&mut self, core: &mut StorageCore, agenda: &mut Agenda, scrubber: &mut Scrubber) {
+        let Some(log) = self.job.as_ref().and_then(|job| core.logs.get_mut(job.slot)) else { return };
+        tracing::warn!(partition = %log.partition, "disk full: no room to compact the log; retrying in a minute");
+        log.paused_until = core.now + Duration::from_secs(60);
+        self.cancel(core, agenda, scrubber);
+    }
+
     pub fn is_busy(&self) -> bool {
         self.job.is_some()
     }

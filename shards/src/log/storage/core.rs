@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use super::disk_queue::{DiskQueue, StorageOp};
 use super::log::{PartitionLog, StrayFiles};
+use super::space::SpaceLevel;
+use super::space_gauge::SpaceGauge;
 use super::table::LogTable;
 use super::{RecoverySource, StorageConfig, StorageEvent};
 use crate::log::FatalReason;
@@ -16,7 +18,7 @@ use crate::stats::StorageStats;
 use crate::time::Instant;
 
 /// Pause between attempts to write to segments while the disk is full.
-const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
+pub(super) const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
 /// Longest sleep before the wall clock is checked again. A forward jump of the clock can make a deadline due early.
 const WALL_CLOCK_RECHECK: Duration = Duration::from_secs(60);
 
@@ -34,6 +36,7 @@ pub(super) struct StorageCore {
     pub reader: Reader,
     pub events: VecDeque<StorageEvent>,
     pub counts: StorageStats,
+    pub space: SpaceGauge,
     /// Whether damage is noted and repaired. Otherwise it fails the read or the recovery that meets it.
     pub is_repair_enabled: bool,
     /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
@@ -41,7 +44,7 @@ pub(super) struct StorageCore {
     pub is_clean_start: bool,
     phase: StoragePhase,
     stop: StorageShutdown,
-    /// Retry time after a disk-full error. Until then, no segment write, compaction or checkpoint begins.
+    /// Retry time after a disk-full error. Until then, only what frees space begins.
     no_space_until: Option<Instant>,
 }
 
@@ -80,6 +83,7 @@ impl StorageCore {
             reader: Reader::new(config.reader),
             events: VecDeque::new(),
             counts: StorageStats::default(),
+            space: SpaceGauge::default(),
             is_repair_enabled: false,
             is_clean_start: false,
             phase: StoragePhase::Recovering(RecoverySource::New),
@@ -190,7 +194,8 @@ impl StorageCore {
     /// Pauses all writes to segments for [`NO_SPACE_RETRY`], because the disk
     /// is full. Nothing is lost, since the journal still holds everything.
     pub fn on_no_space(&mut self, file: &dyn std::fmt::Display) {
-        if !self.is_disk_full() {
+        self.space.measure_soon();
+        if self.no_space_until.is_none() {
             tracing::error!(
                 shard = %self.config.journal.shard, %file,
                 "disk full: no space left to move records to segments; retrying every second"
@@ -199,17 +204,23 @@ impl StorageCore {
         self.no_space_until = Some(self.now + NO_SPACE_RETRY);
     }
 
+    /// Whether a write has just failed, or the little room that is left is kept for evacuation and checkpoints.
     pub fn is_disk_full(&self) -> bool {
-        self.no_space_until.is_some()
+        self.no_space_until.is_some() || self.space.level() == SpaceLevel::Exhausted
+    }
+
+    /// Whether batches stay in the journal for lack of space.
+    pub fn holds_moves(&self) -> bool {
+        self.is_disk_full() || self.journal_comes_first()
     }
 
     pub fn no_space_until(&self) -> Option<Instant> {
         self.no_space_until
     }
 
-    /// Lets writes to segments be tried again if their pause is over.
-    pub fn end_no_space_pause(&mut self) {
-        self.no_space_until.take_if(|at| *at <= self.now);
+    /// Lets writes to segments be tried again if their pause is over. Returns whether it has just ended.
+    pub fn end_no_space_pause(&mut self) -> bool {
+        self.no_space_until.take_if(|at| *at <= self.now).is_some()
     }
 
     /// Returns the size of the journal files that no checkpoint has released.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::handoff::DetachedLog;
+use super::space::SpaceLevel;
 use super::{
     FoundBatch, ReadFault, ReadLookup, ReadRequest, ReplicationStateSource, Storage, handoff, reads, rewrites,
 };
@@ -112,6 +113,11 @@ impl Storage {
     /// Whether a full disk may keep appended records from being flushed.
     pub(crate) fn lacks_space(&self) -> bool {
         self.core.lacks_space()
+    }
+
+    /// Whether the disk has only the room left that freeing needs.
+    pub(crate) fn is_below_floor(&self) -> bool {
+        self.core.space.level() >= SpaceLevel::BelowFloor
     }
 
     /// Flushes what has been appended without waiting for the flush interval.
@@ -371,7 +377,10 @@ impl Storage {
     }
 
     fn rewrite_segment(&mut self, slot: Slot, range: Range<Offset>, keeps: bool) -> bool {
-        self.agenda.evacuator.give_way(self.core.now);
+        self.agenda.evacuator.give_way(&self.core);
+        if !rewrites::has_room(&self.core, slot, range.start) {
+            return false;
+        }
         let Some((job, is_busy)) = self.rewriter.plan(&mut self.core, &mut self.agenda, slot, range, keeps)
         else {
             return false;
@@ -391,7 +400,7 @@ impl Storage {
         range: Range<Offset>,
         epoch: LeaderEpoch,
     ) -> Option<FolderName> {
-        self.agenda.evacuator.give_way(self.core.now);
+        self.agenda.evacuator.give_way(&self.core);
         self.rewriter.begin_set_aside(&self.core, slot, range, epoch)
     }
 

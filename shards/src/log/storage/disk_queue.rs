@@ -38,6 +38,7 @@ pub(super) enum StorageOp {
     Scrub,
     Rewrite,
     CountLinks,
+    MeasureSpace,
 }
 
 /// The current step in recycling a deleted segment's file as a journal file.

@@ -1,27 +1,34 @@
-//! Copies the last segments out of adopted files that are mostly dead.
+//! Copies the last segments out of adopted files, so that a shard's dead bytes stay below a quarter of its live ones.
 //!
 //! An adopted file stays until its last name is gone, so one log that outlives the others would keep many times its
-//! bytes on the disk. A *survey* adds up what this shard's logs use of each file. If two surveys in a row find less than
-//! `1 / LIVE_SHARE_MIN`, and the file's other names do not make up for that, its segments are written anew as ordinary
-//! ones. The second survey spares a file whose segments all expire at about the same time.
+//! bytes on the disk. The work goes in rounds:
+//!
+//! 1. A *survey* adds up what this shard's logs use of each file, and counts the names of the files that have changed.
+//! 2. The emptiest files are written anew as ordinary segments. A file that has changed since the last survey, or is
+//!    about to expire, will soon need less copying or none, and waits.
+//! 3. A checkpoint frees them. At most one journal file's worth is copied before it, so little room is enough.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::backlog::Backlog;
 use super::core::StorageCore;
 use super::disk_queue::StorageOp;
-use super::log::PartitionLog;
+use super::obsolete::ObsoleteSegments;
 use crate::ids::Map;
 use crate::log::Slot;
 use crate::log::checkpoint::Damage;
 use crate::log::disk::{DiskEvent, DiskOp, SegmentName};
 use crate::time::Instant;
 
-const LIVE_SHARE_MIN: u64 = 3;
+/// The live bytes that justify one dead byte.
+const LIVE_PER_DEAD: u64 = 4;
 const SURVEY_EVERY: Duration = Duration::from_secs(10);
-/// The next survey comes this much later for each file that other shards or a backup still use, up to the maximum.
-const DELAY_PER_SHARED_FILE: Duration = Duration::from_secs(1);
-const DELAY_MAX: Duration = Duration::from_secs(3600);
+const TIGHT_SURVEY_EVERY: Duration = Duration::from_secs(1);
+/// The next survey comes this much later for each file whose names it has to count again.
+const DELAY_PER_FOREIGN_FILE: Duration = Duration::from_millis(10);
+/// A file whose last segment expires within this time is left to retention.
+const EXPIRES_SOON_MS: u64 = 60_000;
 /// The number of logs and segments that a survey visits between two pauses.
 const VISITS_PER_STEP: usize = 4096;
 const STEP_PAUSE: Duration = Duration::from_millis(1);
@@ -29,39 +36,80 @@ const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct Evacuator {
-    /// When to go on. `None` while the logs have no small share of any file.
-    next_at: Option<Instant>,
+    /// The adopted files at the last survey, by the generation of their segments.
+    files: Map<u32, AdoptedFile>,
+    /// The sum of their dead bytes.
+    dead_bytes: u64,
+    round: Option<Box<EvacuationRound>>,
+    /// When the round goes on, or when the last one has ended.
+    at: Instant,
+    /// Whether a round is due although the shard's segments are as the last one saw them.
+    is_round_wanted: bool,
+    /// The number and size of those segments.
+    surveyed: (u64, u64),
+    delay: Duration,
+}
+
+#[derive(Debug, Default)]
+struct EvacuationRound {
     survey: Option<Survey>,
-    /// The files that the last survey found mostly dead, by the generation of their segments.
-    sparse: Map<u32, ()>,
-    /// Those that the survey before it did too. The last one is next.
-    queue: Vec<FileUse>,
-    is_counting_links: bool,
+    /// The files whose names are yet to be counted. The last one is next.
+    uncounted: Vec<u32>,
+    is_counting: bool,
+    /// The files that may be evacuated. The last one is next.
+    queue: Vec<u32>,
     /// What is left of the file that is being evacuated.
     leaving: Vec<(Slot, SegmentName)>,
-    delay: Duration,
-    is_survey_wanted: bool,
-    /// A segment from before the start, whose file is yet to be measured. Files may have been larger then.
-    sample: Option<SegmentName>,
-    sampled_bytes: Option<u64>,
+    /// What was copied out of files that still exist.
+    unfreed_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 struct Survey {
     /// The slot of the next log, and the index of its next segment.
     next: (u32, usize),
-    files: Map<u32, FileUse>,
+    files: Map<u32, AdoptedFile>,
 }
 
 #[derive(Debug, Default)]
-struct FileUse {
-    bytes: u64,
-    /// Listed only for a file that was mostly dead before.
+struct AdoptedFile {
+    /// The number and size of this shard's segments in the file.
+    names: u64,
+    live_bytes: u64,
+    /// All names of the file, and its size. Both are 0 until they are counted.
+    links: u64,
+    file_bytes: u64,
+    /// When retention by age removes the last of these segments.
+    expires_ms: i64,
+    /// Whether the survey before saw the same segments.
+    is_settled: bool,
+    /// All segments if the file was sparse before, and else the first one.
     segments: Vec<(Slot, SegmentName)>,
 }
 
-fn is_sparse(live_bytes: u64, file_bytes: u64) -> bool {
-    live_bytes < file_bytes / LIVE_SHARE_MIN
+/// Whether a file of `file_bytes` keeps too many dead bytes for its `live_bytes`.
+pub(super) fn is_sparse(live_bytes: u64, file_bytes: u64) -> bool {
+    file_bytes.saturating_sub(live_bytes) > live_bytes / LIVE_PER_DEAD
+}
+
+impl AdoptedFile {
+    /// Returns the number of names that the journal, other shards or a backup have.
+    fn foreign_names(&self) -> u64 {
+        self.links.saturating_sub(self.names)
+    }
+
+    /// Returns this shard's part of the file. Each name stands for an equal one, so the shards' parts add up.
+    fn held_bytes(&self) -> u64 {
+        self.file_bytes * self.names / self.links.max(self.names)
+    }
+
+    fn dead_bytes(&self) -> u64 {
+        self.held_bytes().saturating_sub(self.live_bytes)
+    }
+
+    fn is_sparse(&self) -> bool {
+        is_sparse(self.live_bytes, self.held_bytes())
+    }
 }
 
 /// Whether the segment may be written anew. Compaction would replace it anyway, and a repair needs it as it is.
@@ -74,119 +122,242 @@ fn may_leave(core: &StorageCore, damage: Option<&Damage>, slot: Slot, name: Segm
     !is_damaged && !log.config.compact && !log.has_unconfirmed_epochs && !core.logs.is_leaving(slot)
 }
 
-impl Evacuator {
-    fn file_bytes(&self, core: &StorageCore) -> u64 {
-        core.config.journal.file_bytes.max(self.sampled_bytes.unwrap_or(0))
-    }
+fn segments_of(core: &StorageCore) -> (u64, u64) {
+    (core.counts.segments, core.counts.segment_bytes)
+}
 
-    /// Has the files surveyed from now on, if `bytes` are a small share of one.
-    pub fn on_share(&mut self, core: &StorageCore, bytes: u64) {
-        if is_sparse(bytes, self.file_bytes(core)) {
-            self.next_at.get_or_insert(core.now + SURVEY_EVERY);
-            self.is_survey_wanted = true;
+impl Evacuator {
+    /// Has the files surveyed, because a log has adopted one.
+    pub fn on_adopted(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.is_round_wanted, true)
+            && self.files.is_empty()
+            && self.round.is_none()
+        {
+            self.at = now;
         }
     }
 
     /// Has the files surveyed if a log that was recovered, or has come from another shard, has adopted any.
     pub fn on_log(&mut self, core: &StorageCore, slot: Slot) {
-        let oldest = |log: &PartitionLog| Some(log.name(log.segments.iter().find(|it| it.is_adopted())?));
-        if let Some(name) = core.logs.live(slot).and_then(oldest) {
-            self.sample = self.sample.or(self.sampled_bytes.is_none().then_some(name));
-            self.on_share(core, 0);
+        if core.logs.live(slot).is_some_and(|log| log.segments.iter().any(|segment| segment.is_adopted())) {
+            self.on_adopted(core.now);
         }
     }
 
-    /// Whether no further segment waits to be written anew.
-    pub fn is_done(&self) -> bool {
-        self.leaving.is_empty() && self.queue.is_empty()
+    /// Leaves the rewriter to a repair for a while, unless the repair waits for room.
+    pub fn give_way(&mut self, core: &StorageCore) {
+        if self.round.is_some() && !core.space.is_tight() {
+            self.at = core.now + SURVEY_EVERY;
+        }
     }
 
-    /// Leaves the rewriter to a repair for a while.
-    pub fn give_way(&mut self, now: Instant) {
-        self.next_at = self.next_at.map(|at| at.max(now + SURVEY_EVERY));
+    /// Ends the round, because a copy has found no room.
+    pub fn on_no_room(&mut self) {
+        if let Some(round) = &mut self.round {
+            round.leaving.clear();
+            round.queue.clear();
+        }
     }
 
     /// Returns when to call [`Self::step`], provided that no segment is being rewritten.
     pub fn due(&self, core: &StorageCore) -> Option<Instant> {
-        self.next_at.filter(|_| core.is_serving() && !core.is_disk_full() && !self.is_counting_links)
+        let due = match &self.round {
+            Some(round) => (!round.is_counting).then_some(self.at),
+            None if self.is_round_wanted
+                || (!self.files.is_empty() && self.surveyed != segments_of(core)) =>
+            {
+                Some(
+                    self.at
+                        + self.delay
+                        + if core.space.is_tight() { TIGHT_SURVEY_EVERY } else { SURVEY_EVERY },
+                )
+            }
+            None => None,
+        };
+        due.filter(|_| core.is_serving())
+    }
+
+    /// Whether the shard has too many dead bytes, or needs all that it can get.
+    fn has_cause(&self, core: &StorageCore) -> bool {
+        core.space.is_tight() || self.dead_bytes > core.counts.segment_bytes / LIVE_PER_DEAD
     }
 
     /// Returns a segment that is to be written anew now. One that cannot be is found again by a later survey.
     pub fn step<'a>(
         &mut self,
         core: &mut StorageCore,
+        obsolete: &mut ObsoleteSegments,
         backlog: &Backlog,
         damage_of: impl Fn(Slot) -> Option<&'a Damage>,
     ) -> Option<(Slot, SegmentName)> {
         self.due(core).filter(|&at| at <= core.now)?;
-        self.next_at = Some(core.now + STEP_PAUSE);
-        let is_free = |&(slot, name): &(Slot, SegmentName)| may_leave(core, damage_of(slot), slot, name);
-        if !self.leaving.is_empty() && !backlog.has_slack(core) {
-            self.next_at = Some(core.now + BUSY_PAUSE);
-        } else if let Some(segment) = self.leaving.pop() {
-            return Some(segment).filter(is_free);
-        } else if self.queue.last().is_some_and(|file| !file.segments.iter().all(is_free)) {
-            self.queue.pop();
-        } else if let Some(segment) = self.queue.last().map(|file| file.segments[0].1).or(self.sample) {
-            self.is_counting_links = true;
+        self.at = core.now + STEP_PAUSE;
+        let mut round = self.round.take().unwrap_or_else(|| {
+            (self.is_round_wanted, self.surveyed) = (false, segments_of(core));
+            core.space.measure_soon();
+            Box::new(EvacuationRound { survey: Some(Survey::default()), ..EvacuationRound::default() })
+        });
+        let is_free = |core: &StorageCore, &(slot, name): &(Slot, SegmentName)| {
+            may_leave(core, damage_of(slot), slot, name)
+        };
+        let mut segment = None;
+        if round.survey.is_some() {
+            self.continue_survey(core, &mut round);
+        } else if let Some(generation) = round.uncounted.last() {
+            let segment = self.files[generation].segments[0].1;
+            round.is_counting = true;
             core.issue(StorageOp::CountLinks, |op| DiskOp::CountLinks { op, segment });
-        } else if !self.delay.is_zero() {
-            let delay = std::mem::take(&mut self.delay).min(DELAY_MAX);
-            self.next_at = self.is_survey_wanted.then_some(core.now + delay);
-        } else {
-            self.continue_survey(core);
+        } else if !round.leaving.is_empty() {
+            if backlog.has_slack(core) || core.space.is_tight() || core.is_disk_full() {
+                segment = round.leaving.pop().filter(|segment| is_free(core, segment));
+            } else {
+                self.at = core.now + BUSY_PAUSE;
+            }
+        } else if !self.take_next_file(core, &mut round, is_free) {
+            if round.unfreed_bytes == 0 {
+                self.end_round(core);
+                return None;
+            }
+            self.free_copied_files(core, obsolete, &mut round);
         }
-        None
+        self.round = Some(round);
+        segment
     }
 
-    fn continue_survey(&mut self, core: &StorageCore) {
-        let file_bytes = self.file_bytes(core);
-        self.is_survey_wanted &= self.survey.is_some();
-        let Survey { next: (slot, at), files } = self.survey.get_or_insert_default();
+    fn continue_survey(&mut self, core: &mut StorageCore, round: &mut EvacuationRound) {
+        let Survey { next: (slot, at), files } = round.survey.as_mut().expect("the caller saw it");
         for _ in 0..VISITS_PER_STEP {
             let Some((log, segment)) =
                 core.logs.live(Slot(*slot)).and_then(|log| Some((log, log.segments.get(*at)?)))
             else {
                 (*slot, *at) = (*slot + 1, 0);
                 if *slot as usize >= core.logs.slots_used() {
-                    return self.end_survey(file_bytes);
+                    return self.end_survey(core, round);
                 }
                 continue;
             };
             *at += 1;
             if segment.is_adopted() {
-                self.is_survey_wanted |= is_sparse(segment.bytes, file_bytes);
                 let file = files.entry(segment.generation).or_default();
-                file.bytes += segment.bytes;
-                if self.sparse.contains_key(&segment.generation) {
+                let retention_ms = log.config.retention_ms.filter(|_| log.config.delete);
+                let expires_ms =
+                    retention_ms.map_or(i64::MAX, |ms| segment.max_timestamp_ms.saturating_add(ms));
+                file.expires_ms = file.expires_ms.max(expires_ms);
+                file.live_bytes += segment.bytes;
+                file.names += 1;
+                if file.names == 1 || self.files.get(&segment.generation).is_some_and(AdoptedFile::is_sparse)
+                {
                     file.segments.push((Slot(*slot), log.name(segment)));
                 }
             }
         }
     }
 
-    fn end_survey(&mut self, file_bytes: u64) {
-        let mut files = self.survey.take().expect("a survey is under way").files;
-        files.retain(|_, file| is_sparse(file.bytes, file_bytes));
-        self.sparse = files.keys().map(|&generation| (generation, ())).collect();
-        self.queue = files.into_values().filter(|file| !file.segments.is_empty()).collect();
-        self.delay = SURVEY_EVERY;
+    fn end_survey(&mut self, core: &mut StorageCore, round: &mut EvacuationRound) {
+        let mut files = round.survey.take().expect("a survey is under way").files;
+        let has_cause = self.has_cause(core);
+        for (generation, file) in &mut files {
+            let same = |old: &&AdoptedFile| (old.names, old.live_bytes) == (file.names, file.live_bytes);
+            if let Some(old) = self.files.get(generation).filter(same) {
+                (file.links, file.file_bytes, file.is_settled) = (old.links, old.file_bytes, true);
+            }
+            // A backup may have linked a file that is about to be copied.
+            if file.links != file.names || (has_cause && file.is_sparse()) {
+                round.uncounted.push(*generation);
+            }
+        }
+        self.files = files;
+        self.queue_if_counted(core, round);
     }
 
-    pub fn handle(&mut self, event: DiskEvent) {
-        assert!(std::mem::take(&mut self.is_counting_links), "links are counted for one file at a time");
+    pub fn handle(&mut self, core: &mut StorageCore, event: DiskEvent) {
+        let mut round = self.round.take().expect("links are counted in a round");
+        assert!(std::mem::take(&mut round.is_counting), "links are counted for one file at a time");
         let DiskEvent::LinksCounted { result, .. } = event else { unreachable!("{event:?} counts no links") };
-        let Some(file) = self.queue.pop() else {
-            (self.sample, self.sampled_bytes) = (None, Some(result.map_or(0, |(_, bytes)| bytes)));
+        let generation = round.uncounted.pop().expect("it stays until it is counted");
+        let file = self.files.get_mut(&generation).expect("the survey has found it");
+        (file.links, file.file_bytes) = result.unwrap_or_default();
+        self.queue_if_counted(core, &mut round);
+        self.round = Some(round);
+    }
+
+    fn queue_if_counted(&mut self, core: &mut StorageCore, round: &mut EvacuationRound) {
+        if !round.uncounted.is_empty() {
             return;
-        };
-        // The names that this shard does not know are taken to have shares like its own.
-        let mean_bytes = file.bytes / file.segments.len() as u64;
-        match result {
-            Ok((links, file_bytes)) if is_sparse(mean_bytes.saturating_mul(links), file_bytes) => {
-                self.leaving = file.segments;
-            }
-            _ => self.delay += DELAY_PER_SHARED_FILE,
         }
+        self.dead_bytes = self.files.values().map(AdoptedFile::dead_bytes).sum();
+        core.space.set_dead_bytes(self.dead_bytes);
+        let is_ready = |file: &AdoptedFile| {
+            // If retention is long overdue, it goes by another time or is held back.
+            let expires_soon = file.expires_ms.abs_diff(core.wall_ms()) < EXPIRES_SOON_MS;
+            file.is_settled && file.is_sparse() && file.segments.len() as u64 == file.names && !expires_soon
+        };
+        round.queue =
+            self.files.iter().filter(|(_, file)| is_ready(file)).map(|(&generation, _)| generation).collect();
+        // Files with other names come last, in an order that is the same on all shards.
+        round.queue.sort_unstable_by_key(|generation| {
+            let file = &self.files[generation];
+            let live_share =
+                if file.foreign_names() > 0 { u64::MAX } else { file.live_bytes * 1024 / file.file_bytes };
+            Reverse((live_share, *generation))
+        });
+    }
+
+    /// Begins to evacuate the next file, passes over it, or waits for the shard's turn. Returns `false` if there is
+    /// none to take before the copied ones are freed.
+    fn take_next_file(
+        &mut self,
+        core: &mut StorageCore,
+        round: &mut EvacuationRound,
+        is_free: impl Fn(&StorageCore, &(Slot, SegmentName)) -> bool,
+    ) -> bool {
+        let Some(generation) = round.queue.last().copied().filter(|_| self.has_cause(core)) else {
+            return false;
+        };
+        let file = &self.files[&generation];
+        let missing_bytes =
+            core.space.bytes_missing_to_evacuate(file.live_bytes, file.foreign_names(), file.links);
+        let is_in_budget = round.unfreed_bytes + file.live_bytes <= core.config.journal.file_bytes;
+        if round.unfreed_bytes > 0 && (missing_bytes > 0 || !is_in_budget) {
+            return false;
+        }
+        if !file.segments.iter().all(|segment| is_free(core, segment)) {
+            round.queue.pop();
+        } else if missing_bytes > 0 {
+            core.space.want_reserve(missing_bytes);
+            round.queue.clear();
+        } else if core.space.try_begin_evacuation() {
+            round.queue.pop();
+            round.leaving.clone_from(&file.segments);
+            round.unfreed_bytes += file.live_bytes;
+            self.dead_bytes -= file.dead_bytes();
+        } else {
+            self.at = core.now + BUSY_PAUSE / 2;
+        }
+        true
+    }
+
+    fn free_copied_files(
+        &mut self,
+        core: &mut StorageCore,
+        obsolete: &mut ObsoleteSegments,
+        round: &mut EvacuationRound,
+    ) {
+        // Meanwhile the disk is measured, and another shard can take its turn.
+        self.at = core.now + BUSY_PAUSE;
+        if obsolete.has_adopted() || core.io.is_removing_obsolete(None) {
+            return obsolete.hurry(core.now);
+        }
+        round.unfreed_bytes = 0;
+        core.space.end_evacuation();
+        core.space.measure_soon();
+        core.space.set_dead_bytes(self.dead_bytes);
+    }
+
+    fn end_round(&mut self, core: &StorageCore) {
+        let foreign = self.files.values().filter(|file| file.links != file.names).count();
+        self.is_round_wanted |= foreign > 0 || self.files.values().any(AdoptedFile::is_sparse);
+        self.delay = DELAY_PER_FOREIGN_FILE * u32::try_from(foreign).unwrap_or(u32::MAX);
+        self.at = core.now;
     }
 }

@@ -19,6 +19,8 @@
 //! `recycling.rs`). The file may hold batches of other logs too, which reads of the segment skip. If most of
 //! those are deleted, the rest is copied out (`evacuation.rs`).
 //!
+//! As the disk fills, the work that frees nothing stops first (`space.rs`).
+//!
 //! A storage that repairs ([`Storage::repair`]) knows what each log lacks (`damage.rs`). Recovery (`recovery/`) and the
 //! scrubber (`scrub.rs`) find that out, and the damaged segments are written anew (`rewrites.rs`).
 //!
@@ -83,6 +85,9 @@ mod rewrites;
 mod rolls;
 mod running;
 mod scrub;
+#[doc(hidden)]
+pub mod space;
+mod space_gauge;
 mod table;
 mod task;
 #[cfg(test)]
@@ -110,6 +115,8 @@ use self::recovery::StorageRecovery;
 use self::removal::LogRemovals;
 use self::rewrites::Rewriter;
 use self::scrub::Scrubber;
+use self::space::DiskSpace;
+use self::space_gauge::SpaceGauge;
 use crate::batch::BatchHeader;
 use crate::handoff::ShardPlacements;
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
@@ -200,6 +207,12 @@ impl Storage {
         self.budget = Some(Box::new(BorrowedBudget::new(budgets.clone(), self.core.config.clone())));
     }
 
+    /// Makes the storage measure the disk's free space, and keep room for freeing. Call this before the first disk
+    /// operation.
+    pub(crate) fn set_space(&mut self, space: &DiskSpace) {
+        self.core.space = SpaceGauge::new(space.clone());
+    }
+
     /// Call this before the first disk operation.
     pub(crate) fn set_homes(&mut self, homes: Arc<ShardPlacements>) {
         self.recovery = Some(Box::new(StorageRecovery::new(self.core.config.journal.shard, homes)));
@@ -273,6 +286,7 @@ impl Storage {
         };
         self.adoptions.on_appended(slot, batch.lsn, len);
         self.core.reader.on_appended(len as usize);
+        self.core.space.on_written(len);
         self.budget.iter_mut().for_each(|budget| budget.on_appended(now, len));
         self.applier().keep(slot, batch);
         Ok(placed.marker)
@@ -324,7 +338,16 @@ impl Storage {
         slot: Slot,
         start: Offset,
     ) -> Result<Marker, AppendRefused> {
+        // A start behind the segments waits for the batches before it to be written. One at their end does not.
+        let passed = self.core.logs.live(slot).filter(|log| log.notes.is_empty() && start <= log.end);
+        let early =
+            passed.map(|log| log.moved.end).filter(|&end| Some(end) > self.start(slot) && end < start);
+        let Some(early) = early.filter(|_| self.core.is_disk_full()) else {
+            return self.note(now, slot, Note::Started { start });
+        };
+        self.note(now, slot, Note::Started { start: early })?;
         self.note(now, slot, Note::Started { start })
+            .inspect_err(|_| self.core.events.push_back(StorageEvent::Started { slot, start: early }))
     }
 
     /// Drops the log and deletes its files. After this call `slot` is invalid, and the partition can be opened again as

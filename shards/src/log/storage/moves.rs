@@ -37,7 +37,7 @@ pub(super) struct MoveScheduler {
     /// Logs whose folders must still be searched for leftover files.
     unchecked_folders: VecDeque<Slot>,
     /// Logs whose segment writes and other file updates are suspended, because the journal is still being replayed or
-    /// has failed to create its next file.
+    /// the disk has no room for them.
     parked: Vec<Slot>,
     /// Logs that must wait before changing their files. Each log waits for its compaction to end, or for the removal of
     /// files that a compaction replaced.
@@ -167,6 +167,10 @@ impl MoveScheduler {
             if log.work.is_none() {
                 return Some(slot);
             }
+            // The log may have been parked before its note was durable.
+            if log.early_start(core.flushed).is_some() && core.is_running() {
+                self.unpark_log(core, slot);
+            }
         }
         if let Some(&(lsn, slot)) = self.waiting.first()
             && lsn.chunk <= core.flushed
@@ -219,7 +223,7 @@ impl MoveScheduler {
     }
 
     /// Suspends the work on the log's files until `unpark` is called. Logs are parked during journal replay, and while
-    /// the journal cannot create its next file.
+    /// the disk has no room for their next task.
     pub fn park(&mut self, core: &mut StorageCore, slot: Slot) {
         self.wait(core, slot);
         self.parked.push(slot);

@@ -19,9 +19,8 @@ pub(super) struct ObsoleteSegments {
     /// Segments that compaction has replaced and that the checkpoint in progress does not reference. They are removed
     /// when that checkpoint completes.
     removable: Vec<ObsoleteSegment>,
-    /// When compaction replaced the oldest segment that still awaits a checkpoint. Only a checkpoint allows such a
-    /// segment to be removed.
-    obsolete_since: Option<Instant>,
+    /// When to begin the checkpoint that lets the `obsolete` segments be removed.
+    due: Option<Instant>,
 }
 
 /// A segment that compaction has replaced and that waits to be removed.
@@ -36,7 +35,17 @@ impl ObsoleteSegments {
     /// references them. `end` is the segment's end offset.
     pub fn add(&mut self, now: Instant, name: SegmentName, end: Offset) {
         self.obsolete.push(ObsoleteSegment { name, end });
-        self.obsolete_since.get_or_insert(now);
+        self.due.get_or_insert(now + OBSOLETE_WAIT_MAX);
+    }
+
+    /// Has the replaced segments removed as soon as possible.
+    pub fn hurry(&mut self, now: Instant) {
+        self.due = self.due.map(|due| due.min(now));
+    }
+
+    /// Whether an evacuated segment is yet to be removed.
+    pub fn has_adopted(&self) -> bool {
+        self.obsolete.iter().chain(&self.removable).any(|old| old.name.is_adopted())
     }
 
     /// Returns the files that compaction has replaced and that lie wholly outside the log's offsets, `start..end`. The
@@ -72,7 +81,7 @@ impl ObsoleteSegments {
 
     /// Returns the time at which a checkpoint must be forced, so that files replaced by compaction can be removed.
     pub fn due(&self) -> Option<Instant> {
-        self.obsolete_since.filter(|_| !self.obsolete.is_empty()).map(|since| since + OBSOLETE_WAIT_MAX)
+        self.due.filter(|_| !self.obsolete.is_empty())
     }
 
     /// Whether a segment waits for a checkpoint that has not begun its syncs.
@@ -90,14 +99,14 @@ impl ObsoleteSegments {
     /// Notes that a checkpoint begins to record the logs, and so references none of the segments replaced so far.
     pub fn on_checkpoint_syncing(&mut self) {
         self.removable.append(&mut self.obsolete);
-        self.obsolete_since = None;
+        self.due = None;
     }
 
     /// Defers the removal of replaced files after a failed checkpoint, since the previous checkpoint still references
     /// them.
     pub fn on_checkpoint_failed(&mut self, now: Instant) {
         self.obsolete.append(&mut self.removable);
-        self.obsolete_since.get_or_insert(now);
+        self.due.get_or_insert(now + OBSOLETE_WAIT_MAX);
     }
 
     /// Removes the files that the completed checkpoint does not reference.

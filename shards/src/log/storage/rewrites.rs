@@ -19,7 +19,7 @@ use super::{RepairEvent, ReplicationStateSource, StorageEvent};
 use crate::batch::BatchError;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use crate::log::compaction::GENERATION_MAX;
-use crate::log::disk::{ASIDE, DiskEvent, FolderName, SegmentName};
+use crate::log::disk::{ASIDE, DiskError, DiskEvent, FolderName, SegmentName};
 use crate::log::journal::Urgency;
 use crate::log::repair::{RewriteStep, SegmentRewrite, SegmentWalk};
 use crate::log::segment::SegmentMeta;
@@ -70,6 +70,14 @@ fn replaceable_range(
     start..kept.map_or(log.moved.end, |segment| segment.base).min(hole.end).max(range.end)
 }
 
+/// Whether the disk has room above its floor for a second copy of the segment with the offset `at`.
+pub(super) fn has_room(core: &StorageCore, slot: Slot, at: Offset) -> bool {
+    let segments = core.logs.live(slot).map_or(&[][..], |log| &log.segments);
+    let old =
+        segments.get(segments.partition_point(|segment| segment.end <= at)).filter(|old| old.base <= at);
+    !core.is_disk_full() && core.space.has_room_above_floor(old.map_or(0, |old| old.bytes))
+}
+
 impl Rewriter {
     /// Returns the log of the rewrite under way.
     pub fn slot(&self) -> Option<Slot> {
@@ -83,7 +91,7 @@ impl Rewriter {
 
     /// Whether a rewrite can begin as far as other rewrites are concerned.
     fn may_begin(&self, core: &StorageCore) -> bool {
-        self.running.is_none() && core.is_serving() && !core.is_disk_full()
+        self.running.is_none() && core.is_serving()
     }
 
     /// Plans the rewrite of the first segment of `range`, and ends the appends to it. `keeps` says whether the sound
@@ -133,7 +141,10 @@ impl Rewriter {
         range: Range<Offset>,
         epoch: LeaderEpoch,
     ) -> Option<FolderName> {
-        let PartitionId { topic, index } = core.logs.partition(slot).filter(|_| self.may_begin(core))?;
+        let PartitionId { topic, index } = core
+            .logs
+            .partition(slot)
+            .filter(|_| self.may_begin(core) && has_room(core, slot, range.start))?;
         let partition = PartitionId { topic, index: PartitionIndex(index.0 | ASIDE) };
         let name = SegmentName { partition, base: range.start, generation: 1 + epoch.0 % GENERATION_MAX };
         self.begin(core, slot, SegmentRewrite::of_gap(name, range.end, u64::MAX, core.wall_ms()));
@@ -282,13 +293,17 @@ impl Rewriter {
         }
     }
 
-    pub fn handle(&mut self, core: &StorageCore, event: DiskEvent) {
+    pub fn handle(&mut self, core: &StorageCore, agenda: &mut Agenda, event: DiskEvent) {
         let rewriting = self.running.as_mut().expect("an operation belongs to a rewrite");
         assert_eq!(rewriting.waits, RewriteWait::ForDisk, "a rewrite has one operation under way");
         rewriting.waits = RewriteWait::No;
         if let Err(error) = rewriting.job.on_disk(event) {
             let SegmentName { partition, .. } = rewriting.job.name;
             tracing::error!(%partition, %error, "a segment could not be rewritten; trying again later");
+            if error == DiskError::NoSpace && rewriting.is_evacuation {
+                core.space.want_reserve(0);
+                agenda.evacuator.on_no_room();
+            }
             self.cancel(core);
         }
     }
@@ -307,10 +322,6 @@ impl Rewriter {
         core.events.extend((!is_evacuation).then_some(StorageEvent::Repair(slot, ended)));
         if let Some(new) = new.filter(|_| Some(job.name.partition) == core.logs.partition(slot)) {
             replace_segment(core, agenda, damages, slot, job.replaces, new);
-        }
-        if is_evacuation && new.is_some() && agenda.evacuator.is_done() {
-            // Only a checkpoint frees the files.
-            agenda.checkpoint.want();
         }
         agenda.moves.resume_held(core);
         agenda.compactions.check_soon(core, slot);

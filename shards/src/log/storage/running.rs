@@ -11,12 +11,13 @@ use super::index::IndexState;
 use super::log::PendingNote;
 use super::recovery::{RecoveryOutcome, StorageRecovery};
 use super::retention::NewStart;
+use super::space::SpaceLevel;
 use super::task::{FileChangeEffect, LogTask};
 use super::writes::MoveLimits;
 use super::{RecoverySource, RepairEvent, ReplicationStateSource, Storage, StorageEvent, compaction, mover};
 use crate::handoff::{DisputedLog, ShardPlacements};
 use crate::log::adopted::AdoptedReadStep;
-use crate::log::disk::{DiskEvent, DiskOp, OpNo};
+use crate::log::disk::{DiskError, DiskEvent, DiskOp, OpNo};
 use crate::log::journal::{AppendRefused, JournalEvent, OPS_FROM, RecoveryReport};
 use crate::log::reader::WindowContent;
 use crate::log::{FatalReason, Note, Slot};
@@ -92,6 +93,7 @@ impl Storage {
             && !matches!(op, DiskOp::Read { .. })
         {
             self.core.reader.on_write(now);
+            self.core.space.on_written(op.allocated_bytes());
         }
         op
     }
@@ -114,6 +116,9 @@ impl Storage {
             return None;
         }
         self.pump();
+        if self.core.space.poll_measurement(now, self.backlog.unmoved_bytes()) {
+            self.core.issue(StorageOp::MeasureSpace, |op| DiskOp::MeasureSpace { op });
+        }
         if let Some(op) = self.core.io.pop() {
             return Some(op);
         }
@@ -168,7 +173,41 @@ impl Storage {
         let is_moving = self.agenda.moves.tasks_in_flight() > 0;
         let journal = self.core.journal.as_mut()?;
         journal.pause_replay(is_behind && is_moving);
-        journal.poll_op(now)
+        loop {
+            let next = journal.poll_op(now)?;
+            let (DiskOp::Prepare { op, size, .. } | DiskOp::Allocate { op, size, .. }) = next else {
+                return Some(next);
+            };
+            // The journal takes the last room only to begin, and to record a deletion.
+            let is_vital = journal.stats().files < 2 || !self.removals.unjournaled_drops().is_empty();
+            if is_vital || self.core.space.has_room_for_journal(size) {
+                return Some(next);
+            }
+            self.core.space.measure_soon();
+            journal.handle(now, DiskEvent::Prepared { op, result: Err(DiskError::NoSpace) });
+        }
+    }
+
+    fn on_space_measured(&mut self, result: Result<u64, DiskError>) {
+        let Self { core, agenda, scrubber, .. } = self;
+        let has_changed = core.space.on_measured(result);
+        if !core.is_serving() {
+            return;
+        }
+        core.journal.as_mut().expect("the storage is running").set_lean(core.now, core.space.is_tight());
+        if core.space.is_tight() {
+            agenda.obsolete.hurry(core.now);
+        }
+        if core.journal_comes_first() && !self.removals.unjournaled_drops().is_empty() {
+            core.space.want_reserve(0);
+        }
+        if has_changed {
+            agenda.moves.unpark(core);
+        }
+        if has_changed && core.space.level() == SpaceLevel::Exhausted {
+            self.compactor.give_up(core, agenda, scrubber);
+            self.rewriter.cancel_repair(core);
+        }
     }
 
     fn poll_reader_op(&mut self) -> Option<DiskOp> {
@@ -197,7 +236,13 @@ impl Storage {
         let borrowing =
             self.budget.as_ref().and_then(|budget| budget.due()).filter(|_| self.core.is_running());
         let evacuation = self.agenda.evacuator.due(&self.core).filter(|_| self.rewriter.slot().is_none());
-        let repairs = [self.scrubber.due(&self.core), self.rewriter.due(), evacuation, borrowing];
+        let repairs = [
+            self.scrubber.due(&self.core),
+            self.rewriter.due(),
+            evacuation,
+            borrowing,
+            self.core.space.due(),
+        ];
         let all = [journal, self.core.no_space_until(), turn, self.adoptions.due()].into_iter().chain(others);
         all.chain(repairs).flatten().min()
     }
@@ -210,7 +255,7 @@ impl Storage {
 
     /// Runs after each input: handles the events of the journal and the reader, and advances any shutdown in progress.
     fn process_events(&mut self) {
-        self.core.end_no_space_pause();
+        let has_pause_ended = self.core.end_no_space_pause();
         self.compactor.begin_turn();
         self.pump();
         self.reads.drain(&mut self.core, &self.damages, &mut self.scrubber);
@@ -218,7 +263,10 @@ impl Storage {
         let has_tried =
             |_: &mut _| journal.is_some_and(|journal| journal.stats().files > 0 || journal.cannot_grow());
         self.core.events.extend(self.unreported.take_if(has_tried).map(StorageEvent::Recovered));
-        if self.core.is_running() && self.agenda.moves.has_parked() && !self.core.journal_comes_first() {
+        if self.core.is_running()
+            && self.agenda.moves.has_parked()
+            && (has_pause_ended || !self.core.holds_moves())
+        {
             self.agenda.moves.unpark(&mut self.core);
         }
         // On a full disk, the journal has no room for the notes of
@@ -342,15 +390,22 @@ impl Storage {
                 self.with_recovery(|recovery, applier| recovery.handle(applier, event))
             }
             (StorageOp::Scrub, event) => scrubber.handle(core, agenda, damages, event),
-            (StorageOp::Rewrite, event) => self.rewriter.handle(core, event),
-            (StorageOp::CountLinks, event) => agenda.evacuator.handle(event),
+            (StorageOp::Rewrite, event) => self.rewriter.handle(core, agenda, event),
+            (StorageOp::CountLinks, event) => agenda.evacuator.handle(core, event),
+            (StorageOp::MeasureSpace, DiskEvent::SpaceMeasured { result, .. }) => {
+                self.on_space_measured(result)
+            }
             (what, event) => unreachable!("{event:?} answers no operation of {what:?}"),
         }
     }
 
     /// Starts pending file updates, such as segment writes and truncations, for as many logs as the limits allow.
     fn begin_file_updates(&mut self, replicas: &dyn ReplicationStateSource) {
-        if self.core.is_disk_full() || !self.core.can_move() {
+        // Recovery frees nothing, so it leaves the last room alone unless its memory runs out.
+        let is_memory_short = self.backlog.unmoved_bytes() > self.core.config.unmoved_bytes_max;
+        let has_no_room =
+            self.core.no_space_until().is_some() || (self.core.is_disk_full() && !is_memory_short);
+        if (self.core.is_recovering() && has_no_room) || !self.core.can_move() {
             return;
         }
         loop {
@@ -420,13 +475,14 @@ impl Storage {
         if batch.is_none_or(|batch| batch.chunk > flushed) {
             return false;
         }
-        // No note follows that may free space.
-        if self.core.journal_comes_first() && log.notes.is_empty() {
-            self.agenda.moves.park(&mut self.core, slot);
-            return false;
-        }
         if let Some(noticed) = log.early_start(flushed).filter(|_| self.core.is_running()) {
             return self.begin_note_task(slot, noticed);
+        }
+        // A log goes before the journal only if a note follows, which may free space.
+        let yields = self.core.journal_comes_first() && log.notes.is_empty();
+        if yields || (self.core.is_running() && self.core.is_disk_full()) {
+            self.agenda.moves.park(&mut self.core, slot);
+            return false;
         }
         let upto = match self.adoptions.route(&self.core, &self.backlog, &self.removals, slot, replicas) {
             MoveMethod::Copy(upto) => upto,
@@ -483,7 +539,8 @@ impl Storage {
     fn advance_evacuation(&mut self) {
         let Self { core, agenda, backlog, damages, rewriter, compactor, .. } = self;
         if rewriter.slot().is_none()
-            && let Some((slot, name)) = agenda.evacuator.step(core, backlog, |slot| damages.of(slot))
+            && let Some((slot, name)) =
+                agenda.evacuator.step(core, &mut agenda.obsolete, backlog, |slot| damages.of(slot))
             && !compactor.is_compacting(slot)
         {
             rewriter.begin_evacuation(core, agenda, slot, name);
@@ -545,6 +602,10 @@ impl Storage {
         else {
             return;
         };
+        if self.core.is_disk_full() {
+            self.agenda.moves.unpark(&mut self.core);
+        }
+        self.core.space.measure_soon();
         // If the journal refuses some of these notes now, they are written as soon as it has room.
         let _ = self.write_drops();
         for (slot, end) in cuts {
@@ -617,7 +678,8 @@ impl Storage {
         }
         // On a full disk no clean checkpoint can be made. But the
         // journal holds everything, and the next start replays it.
-        let gives_up = self.core.is_disk_full();
+        let has_moves = self.agenda.moves.first_unmoved().is_some();
+        let gives_up = self.core.no_space_until().is_some() || (self.core.is_disk_full() && has_moves);
         if gives_up || self.checkpointer.is_clean() {
             self.core.finish();
         }

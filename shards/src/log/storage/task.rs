@@ -41,7 +41,7 @@ pub(super) enum LogTask {
     /// - A compaction ends.
     /// - A journal file becomes available to hard-link as a segment.
     /// - The journal replay ends.
-    /// - The journal, which failed to create its next file, succeeds on a retry.
+    /// - The disk has room again.
     Wait,
 }
 

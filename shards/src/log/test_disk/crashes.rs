@@ -1,9 +1,11 @@
 //! A disk whose operations end in any order, and where a power loss may discard each change that is not synced.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 
 use super::{Files, carry_out, folder_of, put};
-use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, PUT_PARTS_MAX, SECTOR};
+use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, PUT_PARTS_MAX, SECTOR, SegmentName};
 use crate::log::random::Random;
 
 #[derive(Clone, Default, Debug)]
@@ -67,6 +69,8 @@ pub struct Disk {
     pub lacks_links: bool,
     /// The journal files that a listing reports as linked to a segment.
     pub linked: Vec<FileNo>,
+    /// The generation of the segments that are further names of a journal file.
+    generations: BTreeMap<FileNo, u32>,
     /// Counts of completed operations: all, reads of segments, recycled journal files, and segments that became one.
     pub done: u64,
     pub segment_reads: u64,
@@ -108,9 +112,25 @@ impl Disk {
         self.in_flight.push((op, self.changes));
     }
 
-    /// Returns the total size of all files.
+    /// Returns the total size of all files. One with several names counts once.
     pub fn used(&self) -> usize {
-        self.files.values().map(|file| file.content.len()).sum()
+        let mut seen = BTreeSet::new();
+        let is_first_name = |(name, _): &(&FileName, &File)| match name {
+            FileName::Journal(file) => {
+                self.generations.get(file).is_none_or(|&generation| seen.insert(generation))
+            }
+            FileName::Segment(name) => !name.is_adopted() || seen.insert(name.generation),
+            _ => true,
+        };
+        self.files.iter().filter(is_first_name).map(|(_, file)| file.content.len()).sum()
+    }
+
+    pub fn free(&self) -> u64 {
+        self.size.map_or(u64::MAX, |size| size.saturating_sub(self.used()) as u64)
+    }
+
+    fn has_other_names(&self, segment: SegmentName) -> bool {
+        self.files.keys().any(|name| matches!(name, FileName::Segment(it) if it.generation == segment.generation && *it != segment))
     }
 
     fn refusal(&self, op: &DiskOp) -> Option<DiskError> {
@@ -119,7 +139,10 @@ impl Disk {
             DiskOp::Prepare { size, .. } | DiskOp::Allocate { size, .. } => *size as usize,
             DiskOp::Put { file, position, parts, .. } => ((position + len_of(parts)) as usize)
                 .saturating_sub(self.files.get(file).map_or(0, |file| file.content.len())),
-            DiskOp::Replace { .. } => 0,
+            DiskOp::Replace { parts, .. } => len_of(parts) as usize,
+            DiskOp::Return { segment, .. } if self.has_other_names(*segment) => {
+                return Some(DiskError::NotReusable);
+            }
             _ => return None,
         };
         (self.is_full || self.size.is_some_and(|size| self.used() + growth > size))
@@ -168,7 +191,10 @@ impl Disk {
                 self.linked.retain(|&linked| linked != file);
                 self.unsynced_removals.retain(|&name, _| folder_of(name).is_some());
             }
-            DiskOp::Return { segment, .. } => {
+            DiskOp::MeasureSpace { op } => return DiskEvent::SpaceMeasured { op, result: Ok(self.free()) },
+            DiskOp::Link { file, segment, .. } => _ = self.generations.insert(file, segment.generation),
+            DiskOp::Return { segment, to, .. } => {
+                self.generations.remove(&to);
                 self.returned += 1;
                 self.will_remove(|name| name == FileName::Segment(segment));
             }
@@ -203,9 +229,10 @@ impl Disk {
                 DiskEvent::Synced { op, result: Err(error) }
             }
             DiskOp::Read { op, .. } => DiskEvent::Read { op, result: Err(error) },
-            DiskOp::Remove { op, .. } | DiskOp::Replace { op, .. } | DiskOp::Link { op, .. } => {
-                DiskEvent::Done { op, result: Err(error) }
-            }
+            DiskOp::Remove { op, .. }
+            | DiskOp::Replace { op, .. }
+            | DiskOp::Link { op, .. }
+            | DiskOp::Return { op, .. } => DiskEvent::Done { op, result: Err(error) },
             other => panic!("{other:?} is not made to fail"),
         }
     }

@@ -117,6 +117,7 @@ where
             let result = found.map(|file| (files.keys().filter(is_same).count() as u64, size(file)));
             DiskEvent::LinksCounted { op, result }
         }
+        DiskOp::MeasureSpace { op } => DiskEvent::SpaceMeasured { op, result: Ok(u64::MAX) },
         DiskOp::ListFolders { op } => {
             let folders: BTreeSet<PartitionId> = files.keys().copied().filter_map(folder_of).collect();
             DiskEvent::FoldersListed { op, result: Ok(folders.into_iter().collect()) }

@@ -118,7 +118,7 @@ pub struct InSync {
     wait_until: Instant,
     /// The log start offset that a replica must have to enter the ISR, so that it brings no deleted records back.
     pub(super) log_start: Offset,
-    /// The followers that the next proposal leaves out, because their disks stand still.
+    /// The followers that the next proposal leaves out, because their disks stand still or are full.
     pub(super) stalled: Vec<NodeId>,
 }
 

@@ -66,6 +66,32 @@ impl InSync {
         if self.len() - late.len() >= self.quorum(isr_min) { late } else { Vec::new() }
     }
 
+    /// Whether the ISR keeps `isr_min` members without those that `leave`. Returns `None` if no member does.
+    pub(in super::super) fn can_do_without(
+        &self,
+        isr_min: u32,
+        leaves: impl Fn(NodeId) -> bool,
+    ) -> Option<bool> {
+        let leaving = self.replicas.iter().filter(|r| r.in_sync && leaves(r.node)).count();
+        (leaving > 0).then(|| self.len() - leaving >= self.quorum(isr_min))
+    }
+
+    /// Adds the members that are `full` to those that the next proposal leaves out, if enough stay (rule R76).
+    pub(in super::super) fn leave_out(
+        &mut self,
+        isr_min: u32,
+        is_full: impl Fn(NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        let members = self.replicas.iter().filter(|r| r.in_sync).map(|r| r.node);
+        let full: Vec<NodeId> =
+            members.filter(|&node| is_full(node) && !self.stalled.contains(&node)).collect();
+        if full.is_empty() || self.len() - self.stalled.len() - full.len() < self.quorum(isr_min) {
+            return Vec::new();
+        }
+        self.stalled.extend(&full);
+        full
+    }
+
     /// Returns the members of the ISR that have flushed more than the leader, in the order of the assignment.
     pub(crate) fn flushed_past_leader(&self) -> impl Iterator<Item = NodeId> {
         let own = self.ends(self.this).unwrap_or_default().flushed;

@@ -180,6 +180,10 @@ impl Replicas {
 
     /// Returns whether an append of `len` bytes may run now. If not, a flush or a timer follows when it may.
     fn try_admit_bytes(&mut self, len: usize, is_modest: bool) -> bool {
+        // An append that is going to be refused does not wait for that.
+        if self.storage.is_below_floor() {
+            return true;
+        }
         if self.storage.is_overloaded(len, is_modest) {
             return false;
         }

@@ -118,6 +118,7 @@ impl Replicas {
             }
             self.arm_producers(slot);
         }
+        self.check_floor(slot)?;
         let base_offset = self.partitions[slot].log_end();
         for (header, bytes) in batches.iter() {
             // After an error, the batches before this one stay in the log, as if their answer had been

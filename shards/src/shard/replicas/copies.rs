@@ -53,6 +53,7 @@ impl Replicas {
         epoch: LeaderEpoch,
         mut batches: &[u8],
     ) -> Result<(), PartitionError> {
+        self.check_floor(slot)?;
         while !batches.is_empty() {
             let header = batch::parse_header(batches)?;
             let bytes = batches.split_off(..header.len as usize).filter(|bytes| batch::check_crc(bytes));

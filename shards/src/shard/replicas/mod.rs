@@ -13,6 +13,7 @@ mod damage;
 mod deferred;
 mod deletions;
 mod fairness;
+mod floor;
 mod handoff;
 mod load;
 mod names;
@@ -100,6 +101,7 @@ pub struct Replicas {
     held_flows: BTreeMap<WriterFlow, Marker>,
     queue: append_queue::AppendQueue,
     paused: paused::PausedAppends,
+    pub full_followers: floor::FullFollowers,
     pub flow_rates: FlowRates,
     bulk_pacer: bulk_pacer::BulkPacer,
     backlog_pacer: backlog_pacer::BacklogPacer,
@@ -151,6 +153,7 @@ impl Replicas {
             queue: append_queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
             paused: paused::PausedAppends::default(),
             held_flows: BTreeMap::new(),
+            full_followers: floor::FullFollowers::default(),
             flow_rates: FlowRates::default(),
             bulk_pacer: bulk_pacer::BulkPacer::new(DISK_WINDOW_BYTES),
             backlog_pacer: backlog_pacer::BacklogPacer::new(config.storage.journal.backlog_bytes_max as u64),

@@ -11,6 +11,8 @@ use crate::tier::TieredRange;
 pub trait TopicLookup {
     fn name(&self, topic: TopicId) -> Option<&str>;
 
+    fn ignores_floor(&self, topic: TopicId) -> bool;
+
     /// Returns the shard of this node that owns the replica of `partition`.
     fn owner(&self, partition: PartitionId) -> Option<ShardId>;
 

@@ -20,14 +20,14 @@ use crate::time::Instant;
 fn describe(
     isr: &[NodeId],
     followers: impl Iterator<Item = FollowerLag>,
-    stalled: &[NodeId],
+    (stalled, full): (&[NodeId], &[NodeId]),
     lag_max: Duration,
 ) -> Option<String> {
     let (mut entering, mut leaving) = (Vec::new(), Vec::new());
     for FollowerLag { node, in_sync, .. } in followers {
         match (in_sync, isr.contains(&node)) {
             (false, true) => entering.push(node),
-            (true, false) if !stalled.contains(&node) => leaving.push(node),
+            (true, false) if !stalled.contains(&node) && !full.contains(&node) => leaving.push(node),
             _ => {}
         }
     }
@@ -39,7 +39,8 @@ fn describe(
     let entered = nodes(&entering, "has caught up", "have caught up");
     let left = nodes(&leaving, "has lagged", "have lagged").map(|who| format!("{who} for {lag_max:?}"));
     let stalled = nodes(stalled, "has a stalled disk", "have stalled disks");
-    let why: Vec<String> = entered.into_iter().chain(left).chain(stalled).collect();
+    let full = nodes(full, "has a full disk", "have full disks");
+    let why: Vec<String> = entered.into_iter().chain(left).chain(stalled).chain(full).collect();
     (!why.is_empty()).then(|| format!("{}; new ISR: {}", why.join(", "), list(isr)))
 }
 
@@ -85,10 +86,12 @@ impl IsrProposals {
     ) {
         let Some(partition) = replicas.partitions.get_mut(slot) else { return };
         let stalled = partition.set_stalled(|node| health.should_leave_isr(core.now, node));
+        let is_bypassed = |node| replicas.full_followers.is_bypassed(slot, node);
+        let full = partition.set_full(is_bypassed);
         let status = |node| {
             let status = core.peers.status(node)?;
             Some(NodeStatus {
-                eligible: status.eligible && health.may_enter_isr(core.now, slot, node),
+                eligible: status.eligible && health.may_enter_isr(core.now, slot, node) && !is_bypassed(node),
                 ..status
             })
         };
@@ -101,7 +104,7 @@ impl IsrProposals {
             let end = partition.log_end();
             if let Some(in_sync) = replicas.partitions.get(slot).and_then(|partition| partition.in_sync()) {
                 let followers = in_sync.followers(core.now, end);
-                if let Some(why) = describe(&isr, followers, &stalled, core.config.lag_max) {
+                if let Some(why) = describe(&isr, followers, (&stalled, &full), core.config.lag_max) {
                     let name = replicas.named(change.partition);
                     core.log_event(
                         LogLineKind::IsrProposed,
@@ -200,7 +203,7 @@ mod tests {
         let describe = |isr: &[u32], followers: &[(u32, bool)]| {
             let isr: Vec<NodeId> = isr.iter().copied().map(NodeId).collect();
             let followers = followers.iter().map(|&(node, in_sync)| follower(node, in_sync));
-            super::describe(&isr, followers, &[], Duration::from_secs(10)).unwrap()
+            super::describe(&isr, followers, (&[], &[]), Duration::from_secs(10)).unwrap()
         };
         assert_eq!(describe(&[4, 1, 3], &[(4, false), (3, true)]), "node 4 has caught up; new ISR: 4,1,3");
         assert_eq!(describe(&[1], &[(4, true), (3, true)]), "nodes 4,3 have lagged for 10s; new ISR: 1");

@@ -19,6 +19,7 @@ mod dispatch;
 mod drain;
 mod epoch_boundaries;
 mod fill;
+mod floor_reports;
 mod follower_health;
 mod following;
 mod held_subscription;

@@ -38,4 +38,6 @@ pub(super) enum ReplicationTimer {
     Disk,
     /// Checks the ISRs for followers whose disks stand still.
     StalledPeers,
+    /// Repeats that the disk is below its floor, and forgets the reports of others that were not repeated.
+    Floor,
 }

@@ -7,6 +7,7 @@ mod comparing;
 mod damage;
 mod drains;
 mod elections;
+mod floor;
 mod handoffs;
 mod histories;
 mod in_sync;
@@ -75,7 +76,11 @@ impl Front for Echo {
     }
 
     fn topic_name((): &(), topic: TopicId) -> Option<&str> {
-        (topic == TopicId(7)).then_some("orders")
+        match topic.0 {
+            7 => Some("orders"),
+            8 => Some("__offsets"),
+            _ => None,
+        }
     }
 
     fn open(&mut self, _: &mut Cx<'_, Self>, _: SocketAddr) {}
@@ -112,6 +117,7 @@ struct Rig {
     slow: VecDeque<DiskOp>,
     /// If set, the syncs of segments that a compaction or a repair writes wait here until `release_rewrites` is called.
     held_rewrites: Option<Vec<DiskOp>>,
+    free_bytes: u64,
     answers: Vec<(u64, Answer)>,
     outputs: Vec<Output<Echo>>,
     tokens: u64,
@@ -164,6 +170,7 @@ impl Rig {
             files,
             slow: VecDeque::new(),
             held_rewrites: None,
+            free_bytes: u64::MAX,
             answers: vec![],
             outputs: vec![],
             tokens: 0,
@@ -203,7 +210,10 @@ impl Rig {
     }
 
     fn do_disk(&mut self, op: DiskOp) -> DiskEvent {
-        do_disk(&mut self.files, op)
+        match op {
+            DiskOp::MeasureSpace { op } => DiskEvent::SpaceMeasured { op, result: Ok(self.free_bytes) },
+            op => do_disk(&mut self.files, op),
+        }
     }
 
     /// Executes all waiting disk operations, including any that their completions trigger.

@@ -342,7 +342,10 @@ impl Mover {
             unreachable!("it was just seen");
         };
         match failed {
-            Some((file, DiskError::NoSpace)) => core.on_no_space(&file),
+            Some((file, DiskError::NoSpace)) => {
+                core.on_no_space(&file);
+                return agenda.moves.park(core, slot);
+            }
             Some((file, error)) => {
                 core.fail(FatalReason::SegmentFailed { file, error });
                 return;

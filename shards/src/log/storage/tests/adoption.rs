@@ -159,6 +159,25 @@ fn logs_with_different_retention_share_no_file() {
 }
 
 #[test]
+fn under_a_limit_on_size_slow_logs_share_no_file_with_a_hot_one() {
+    let mut config = StorageConfig { unmoved_bytes_soft: 256 * 1024, ..small_config() };
+    config.reader.read_bytes = 32 * 1024;
+    let batch = BatchBuilder::new().record(1, None, Some(&[7; 1100])).build();
+    for (retention_bytes, shares) in [(None, true), (Some(1 << 30), false)] {
+        let mut rig = Rig::with(config.clone(), 1);
+        (rig.log_config.segment_bytes, rig.log_config.retention_bytes) = (1 << 20, retention_bytes);
+        rig.recover();
+        for i in 0..500 {
+            rig.append_batch(if i % 50 < 31 { 0 } else { i % 50 }, &batch, Urgency::Lazy).unwrap();
+            if i % 25 == 0 {
+                rig.rest();
+            }
+        }
+        assert_eq!(!adopted(&rig).is_empty(), shares);
+    }
+}
+
+#[test]
 fn a_checkpoint_that_names_an_adopted_segment_has_a_new_version() {
     let mut rig = rig(|_| {});
     rig.append(7, 10, Urgency::Sync).unwrap();

@@ -1,5 +1,7 @@
 //! Tests of copying the last segments out of adopted files.
 
+use std::collections::BTreeSet;
+
 use super::adoption::{adopted, even_logs, rebuild};
 use super::rig::{Rig, partition};
 use crate::log::disk::FileName;
@@ -34,10 +36,33 @@ fn logs_that_outlive_most_others_keep_no_shared_file() {
 
 #[test]
 fn files_that_are_still_well_used_are_kept() {
-    let mut rig = with_survivors(24);
+    let mut rig = with_survivors(46);
     let before = adopted(&rig);
     idle(&mut rig, 200);
     assert_eq!(adopted(&rig), before);
+}
+
+#[test]
+fn half_empty_files_are_evacuated_until_a_quarter_is_dead() {
+    let mut rig = with_survivors(24);
+    idle(&mut rig, 60);
+    let files = BTreeSet::from_iter(adopted(&rig).iter().map(|name| name.generation)).len() as u64;
+    let dead_bytes = files * rig.config.journal.file_bytes / 2;
+    assert!(files > 0 && dead_bytes <= rig.storage.stats().segment_bytes / 4, "{files} files are left");
+    rig.check_contents();
+}
+
+#[test]
+fn files_that_are_about_to_expire_are_left_to_retention() {
+    let mut rig = with_survivors(1);
+    // The records have the timestamp 1.
+    rig.log_config.retention_ms = Some(rig.storage.wall_ms() + 50_000);
+    rig.open(0);
+    let before = adopted(&rig);
+    idle(&mut rig, 45);
+    assert_eq!(adopted(&rig), before);
+    idle(&mut rig, 10);
+    assert_eq!(adopted(&rig), []);
 }
 
 #[test]

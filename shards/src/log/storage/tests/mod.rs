@@ -8,4 +8,5 @@ mod evacuation;
 mod quiet;
 mod rig;
 mod rules;
+mod space;
 mod times;

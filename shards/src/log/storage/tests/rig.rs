@@ -12,6 +12,7 @@ use crate::log::checkpoint::LogState;
 use crate::log::disk::{DiskEvent, DiskOp, FileName, SegmentName};
 use crate::log::journal::{AppendRefused, JournalConfig, Urgency};
 use crate::log::random::Random;
+use crate::log::storage::space::DiskSpace;
 use crate::log::storage::{
     ReadLookup, ReadRequest, ReplicationStateSource, Storage, StorageConfig, StorageEvent, StorageReport,
 };
@@ -100,6 +101,8 @@ pub struct Rig {
     pub trusts_unflushed: bool,
     /// How the driver checks reads, if it does.
     pub precheck: Option<Precheck>,
+    /// Set if the storage measures the disk.
+    pub space: Option<DiskSpace>,
 }
 
 pub fn partition(index: u32) -> PartitionId {
@@ -152,6 +155,7 @@ impl Rig {
             withheld: false,
             trusts_unflushed: false,
             precheck: seed.is_multiple_of(2).then_some(precheck::checked_len),
+            space: None,
         }
     }
 
@@ -371,12 +375,21 @@ impl Rig {
 
     pub fn restart(&mut self) {
         self.storage = Storage::new(self.config.clone());
+        if self.space.is_some() {
+            self.measure_space();
+        }
         self.report = None;
         self.fatal = None;
         self.stopped = false;
         self.reads.clear();
         self.known.0.clear();
         self.now = Instant::ZERO;
+    }
+
+    pub fn measure_space(&mut self) {
+        let space = DiskSpace::new(1, self.config.journal.file_bytes, None, None);
+        self.storage.set_space(&space);
+        self.space = Some(space);
     }
 
     pub fn stop(&mut self) {

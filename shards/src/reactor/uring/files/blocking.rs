@@ -84,6 +84,25 @@ impl BlockingWork for CountLinks {
     }
 }
 
+/// Finds the least free space of the folders' file systems, in bytes.
+pub(super) struct MeasureSpace {
+    pub folders: [PathBuf; 2],
+    pub free_bytes: u64,
+}
+
+impl BlockingWork for MeasureSpace {
+    fn run(&mut self) -> io::Result<()> {
+        for folder in &self.folders {
+            let disk = rustix::fs::statvfs(folder)?;
+            // Some file systems, such as a tmpfs without a limit, tell no size.
+            if disk.f_blocks > 0 {
+                self.free_bytes = self.free_bytes.min(disk.f_bavail.saturating_mul(disk.f_frsize));
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Gives a file a name in the journal's folder, so that it can be overwritten. Fails with `EMLINK` if the file has
 /// another hard link or not the expected size, or if a socket still holds its pages.
 pub(super) struct ReuseFile {

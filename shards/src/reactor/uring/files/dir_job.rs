@@ -15,7 +15,7 @@ use rustix::fs::OFlags;
 
 use super::super::ring::{FileCall, PathAt, is_transient};
 use super::TEMPORARY;
-use super::blocking::{CountLinks, ListFolder, ListFolders, ReuseFile};
+use super::blocking::{CountLinks, ListFolder, ListFolders, MeasureSpace, ReuseFile};
 use super::gather::VectoredWrite;
 use super::journal::JournalDir;
 use super::partitions::PartitionsDir;
@@ -36,6 +36,7 @@ pub(super) enum DirTask {
     ListFolder(ListFolder),
     ListFolders(ListFolders),
     CountLinks(CountLinks),
+    MeasureSpace(MeasureSpace),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -153,6 +154,11 @@ impl DirJob {
         Self::blocking(op, DirTask::CountLinks(CountLinks { path, found: (0, 0) }))
     }
 
+    pub fn measure_space(op: OpNo, journal: &JournalDir, partitions: &PartitionsDir) -> Self {
+        let folders = [journal.path.clone(), partitions.path.clone()];
+        Self::blocking(op, DirTask::MeasureSpace(MeasureSpace { folders, free_bytes: u64::MAX }))
+    }
+
     pub fn lists(&self) -> bool {
         matches!(self.task, DirTask::ListFolder(_) | DirTask::ListFolders(_))
     }
@@ -214,6 +220,7 @@ impl DirJob {
             DirTask::ListFolder(list) => FileCall::Run(list),
             DirTask::ListFolders(list) => FileCall::Run(list),
             DirTask::CountLinks(count) => FileCall::Run(count),
+            DirTask::MeasureSpace(measure) => FileCall::Run(measure),
         }
     }
 
@@ -312,6 +319,9 @@ impl DirJob {
             }
             DirTask::CountLinks(count) => {
                 DiskEvent::LinksCounted { op, result: result.map(|()| count.found) }
+            }
+            DirTask::MeasureSpace(measure) => {
+                DiskEvent::SpaceMeasured { op, result: result.map(|()| measure.free_bytes) }
             }
             DirTask::SyncFolder { .. } => DiskEvent::Synced { op, result },
             DirTask::Recycle { .. } => DiskEvent::Prepared { op, result },

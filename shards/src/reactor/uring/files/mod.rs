@@ -384,6 +384,9 @@ impl ShardFiles {
             DiskOp::CountLinks { op, segment } => {
                 self.on_dir(ring, DirJob::count_links(op, segment, &self.partitions))
             }
+            DiskOp::MeasureSpace { op } => {
+                self.on_dir(ring, DirJob::measure_space(op, &self.journal, &self.partitions))
+            }
         }
     }
 
@@ -551,6 +554,7 @@ impl ShardFiles {
             DirTask::SyncFolder { .. }
             | DirTask::Link { .. }
             | DirTask::CountLinks(_)
+            | DirTask::MeasureSpace(_)
             | DirTask::ListFolder(_)
             | DirTask::ListFolders(_) => {}
             DirTask::Return { file, .. } => self.forget(ring, *file),

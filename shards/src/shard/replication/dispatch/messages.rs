@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::super::epoch_boundaries::send_epochs;
+use super::super::floor_reports;
 use super::super::following::ReplicatedRecords;
 use super::super::streams::StreamPeer;
 use super::super::supplying::{supply, supply_tail};
@@ -74,6 +75,7 @@ impl ShardReplication {
             if !self.following.on_link_open(&mut self.core, link, conn, hello) {
                 self.close_stream(conn, CloseReason::Superseded);
             }
+            self.floor_reports.repeat(&mut self.core, conn);
         } else if let Some(encoder) = self.core.streams.encoder_for(conn) {
             encoder.from_leader(FromLeader::Hello(hello));
         }
@@ -233,6 +235,9 @@ impl ShardReplication {
                 }
             }
             (RepairMessage::Stalled, _) => self.stalls.on_stalled(&mut self.core, conn),
+            (RepairMessage::BelowFloor(is_below), _) => {
+                floor_reports::on_report(&mut self.core, replicas, conn, is_below)
+            }
             (
                 RepairMessage::LeaderOffsets(_)
                 | RepairMessage::Tail { .. }
@@ -380,7 +385,7 @@ impl ShardReplication {
             }
             (RepairMessage::EpochsRequest, Some(slot)) => send_epochs(core, replicas, slot, leader),
             (RepairMessage::EpochsResponse(epochs), Some(slot)) => self.on_epochs(replicas, slot, &epochs),
-            (RepairMessage::ResetLog, _) | (_, None) => {}
+            (RepairMessage::ResetLog | RepairMessage::BelowFloor(_), _) | (_, None) => {}
         }
         Ok(())
     }

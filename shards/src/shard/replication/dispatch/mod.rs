@@ -11,6 +11,7 @@ pub(in crate::shard) use self::handoff::ReplicationRole;
 use super::candidacy::Candidacies;
 use super::core::ReplicationCore;
 use super::drain::Drains;
+use super::floor_reports::FloorReports;
 use super::follower_health::FollowerHealth;
 use super::following::Following;
 use super::history::HistoryWaits;
@@ -43,6 +44,7 @@ pub(in crate::shard) struct ShardReplication {
     inbound: InboundStreams,
     isr_proposals: IsrProposals,
     stalls: DiskStalls,
+    floor_reports: FloorReports,
     drains: Drains,
     candidacies: Candidacies,
     history_waits: HistoryWaits,
@@ -58,6 +60,7 @@ impl ShardReplication {
             inbound: InboundStreams::default(),
             isr_proposals: IsrProposals::default(),
             stalls: DiskStalls::default(),
+            floor_reports: FloorReports::default(),
             drains: Drains::default(),
             candidacies: Candidacies::default(),
             history_waits: HistoryWaits::default(),
@@ -89,6 +92,10 @@ impl ShardReplication {
     /// Sends the collected messages and ISR proposals.
     pub fn work(&mut self, replicas: &mut Replicas) {
         self.stalls.watch_disk(&mut self.core, replicas);
+        self.floor_reports.report_change(&mut self.core, replicas);
+        while let Some(slot) = replicas.full_followers.to_shrink.pop() {
+            self.maybe_expand_isr(replicas, slot);
+        }
         self.drains.step_changed(&mut self.core, FollowerHealth::new(&self.leading, &self.stalls), replicas);
         let is_quiet = replicas.changed.is_empty()
             && replicas.progressed.is_empty()
@@ -148,6 +155,7 @@ impl ShardReplication {
                 }
                 ReplicationTimer::Join(slot) => self.retry_join(replicas, slot),
                 ReplicationTimer::Disk => self.stalls.check_disk(core, &self.leading, replicas),
+                ReplicationTimer::Floor => self.floor_reports.on_timer(core, replicas),
                 // Followers whose disks stand still leave the ISRs, and those whose disks work again return.
                 ReplicationTimer::StalledPeers => {
                     self.stalls.expire_reports(core);

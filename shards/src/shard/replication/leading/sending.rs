@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::super::core::ReplicationCore;
 use super::super::fill::without_gaps;
+use super::super::floor_reports::REPORT_EVERY;
 use super::super::timer::ReplicationTimer;
 use super::throttle::Allowance;
 use super::urgency::CatchUpUrgency;
@@ -122,6 +123,19 @@ impl Leading {
             let Some(partition) = replicas.partitions.get(sub.slot) else { continue };
             if sub.next < partition.log_start() {
                 self.unsubscribe_below_log_start(core, conn, handle, partition);
+                continue;
+            }
+            if catches_up && replicas.lacks_room_for(out.peer.node, partition.id) {
+                // The log start lets the follower free space.
+                let ends = partition.read_ends();
+                if std::mem::replace(&mut sub.sent_ends, ends).log_start != ends.log_start
+                    && let Some(stream) = core.streams.get_mut(conn)
+                {
+                    stream.encoder().from_leader(FromLeader::Watermark { handle, ends });
+                }
+                sub.is_busy = true;
+                self.throttled.push((conn, handle));
+                core.timers.set_at_latest(ReplicationTimer::Throttle, core.now + REPORT_EVERY);
                 continue;
             }
             let credit = usize::try_from(out.credit).unwrap_or(0);

@@ -1,0 +1,166 @@
+//! What the shards of a node share about the free space of its disk. Each shard measures it for itself (`space_gauge.rs`).
+//!
+//! ```text
+//! ample        everything runs
+//! tight        the journal keeps no spare files, and every file that is a fifth dead is evacuated
+//! below floor  producers, mirrors, repairs and catch-up wait; deletions and internal topics go on
+//! exhausted    moves and compaction wait too; only evacuation and checkpoints write
+//! ```
+//!
+//! Another program can take all of that room. So the node also keeps a *reserve*, a file that it removes when an
+//! evacuation has no room.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+/// The room that is left to checkpoints and the metadata.
+const SLACK_BYTES_MAX: u64 = 4 << 20;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) enum SpaceLevel {
+    #[default]
+    Ample,
+    Tight,
+    BelowFloor,
+    Exhausted,
+}
+
+/// The node and each of its shards have a clone.
+#[derive(Clone, Debug)]
+pub struct DiskSpace(pub(super) Arc<SharedSpace>);
+
+#[derive(Debug, Default)]
+pub(super) struct SharedSpace {
+    pub shards: u64,
+    pub file_bytes: u64,
+    pub floor_bytes: u64,
+    pub reserve_bytes: u64,
+    pub slack_bytes: u64,
+    /// The records of all shards that are still to be written to segments.
+    pub unmoved_bytes: AtomicU64,
+    pub dead_bytes: AtomicU64,
+    pub shards_below_floor: AtomicU64,
+    /// Whether a shard has the little room that is left for its evacuation.
+    pub is_evacuating: AtomicBool,
+    lacks_reserve: AtomicBool,
+    wants_reserve: AtomicBool,
+}
+
+impl DiskSpace {
+    /// Without `floor_bytes`, the floor holds the next journal file of each shard and one evacuation. It is less only on
+    /// a disk that would otherwise have little room for records.
+    pub fn new(
+        shards: u16,
+        journal_file_bytes: u64,
+        disk_bytes: Option<u64>,
+        floor_bytes: Option<u64>,
+    ) -> Self {
+        assert!(shards > 0, "a node has a shard");
+        let (shards, disk_bytes) = (u64::from(shards), disk_bytes.unwrap_or(u64::MAX));
+        let slack_bytes = SLACK_BYTES_MAX.min(journal_file_bytes / 2);
+        let needed_bytes = (shards + 1) * journal_file_bytes + slack_bytes;
+        Self(Arc::new(SharedSpace {
+            shards,
+            file_bytes: journal_file_bytes,
+            floor_bytes: floor_bytes.unwrap_or(needed_bytes.min(disk_bytes / 8)),
+            reserve_bytes: journal_file_bytes.min(disk_bytes / 16),
+            slack_bytes,
+            ..SharedSpace::default()
+        }))
+    }
+
+    /// Returns the free space below which producers are refused.
+    pub fn floor_bytes(&self) -> u64 {
+        self.0.floor_bytes
+    }
+
+    /// Whether producers are refused, or will be once the shards see that the disk has `free_bytes`.
+    pub fn is_below_floor(&self, free_bytes: u64) -> bool {
+        self.0.shards_below_floor.load(Relaxed) > 0
+            || self.0.level(free_bytes, SpaceLevel::Ample) >= SpaceLevel::BelowFloor
+    }
+
+    /// Returns the bytes of adopted files that no log uses, as of each shard's last survey.
+    pub fn dead_bytes(&self) -> u64 {
+        self.0.dead_bytes.load(Relaxed)
+    }
+
+    /// Returns the size of the reserve.
+    pub fn reserve_bytes(&self) -> u64 {
+        self.0.reserve_bytes
+    }
+
+    /// Whether a shard could free space if the reserve were removed.
+    pub fn wants_reserve(&self) -> bool {
+        self.0.wants_reserve.load(Relaxed)
+    }
+
+    /// Says whether the reserve exists. Call this before removing it, so that other work leaves its room alone.
+    pub fn set_reserve_held(&self, is_held: bool) {
+        if self.0.lacks_reserve.swap(!is_held, Relaxed) == is_held {
+            self.0.wants_reserve.store(false, Relaxed);
+        }
+    }
+
+    /// Whether a missing reserve can be made now.
+    pub fn may_refill_reserve(&self, free_bytes: u64) -> bool {
+        !self.0.is_evacuating.load(Relaxed) && free_bytes >= self.0.reserve_bytes + self.0.slack_bytes
+    }
+}
+
+impl SharedSpace {
+    /// Returns what is free beside the room of a missing reserve.
+    pub fn room_bytes(&self, free_bytes: u64) -> u64 {
+        free_bytes.saturating_sub(if self.lacks_reserve.load(Relaxed) { self.reserve_bytes } else { 0 })
+    }
+
+    /// Returns what is free once all accepted records are in segments.
+    pub fn spare_bytes(&self, free_bytes: u64) -> u64 {
+        self.room_bytes(free_bytes).saturating_sub(self.unmoved_bytes.load(Relaxed))
+    }
+
+    pub fn level(&self, free_bytes: u64, before: SpaceLevel) -> SpaceLevel {
+        // Without a margin, each checkpoint could let a few records in and change the ISRs.
+        let margin = if before >= SpaceLevel::BelowFloor { self.slack_bytes } else { 0 };
+        let spare_bytes = self.spare_bytes(free_bytes);
+        if self.room_bytes(free_bytes) < self.slack_bytes {
+            SpaceLevel::Exhausted
+        } else if spare_bytes < self.floor_bytes.saturating_add(margin) {
+            SpaceLevel::BelowFloor
+        // A journal that begins to be adopted makes two more files at once.
+        } else if spare_bytes < self.floor_bytes.saturating_add(2 * self.shards * self.file_bytes) {
+            SpaceLevel::Tight
+        } else {
+            SpaceLevel::Ample
+        }
+    }
+
+    pub fn want_reserve(&self) {
+        self.wants_reserve.store(!self.lacks_reserve.load(Relaxed), Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn the_floor_follows_the_journal_and_not_the_disk() {
+        let floor = |shards, file, disk| {
+            DiskSpace::new(shards, file * MIB, Some(disk * MIB), None).floor_bytes() / MIB
+        };
+        assert_eq!([floor(3, 64, 100_000), floor(3, 64, 10_000_000), floor(1, 4, 64)], [260, 260, 8]);
+    }
+
+    #[test]
+    fn unmoved_records_and_a_missing_reserve_count_as_used() {
+        let space = DiskSpace::new(1, 8 * MIB, None, None);
+        assert!(space.is_below_floor(19 * MIB) && !space.is_below_floor(20 * MIB));
+        space.0.unmoved_bytes.store(MIB, Relaxed);
+        space.set_reserve_held(false);
+        assert!(space.is_below_floor(28 * MIB) && !space.is_below_floor(29 * MIB));
+    }
+}
