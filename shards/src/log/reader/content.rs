@@ -26,6 +26,8 @@ pub(in crate::log) struct WindowContent {
     checked: usize,
     /// `None` if `bytes` are those of the segment. Otherwise they are a journal's, with the batches at these places.
     batches: Option<Arc<[BatchSpan]>>,
+    /// Whether the batches were copied out of an extent that mostly holds those of other partitions.
+    pub(super) is_copy: bool,
 }
 
 #[derive(Debug)]
@@ -44,12 +46,12 @@ impl WindowContent {
             let ScanResult::Frame(_) = scanner.scan() else { break };
         }
         let checked = usize::try_from(scanner.position()).expect("a position within a buffer");
-        Self { len: bytes.len(), checked, bytes, batches: None }
+        Self { len: bytes.len(), checked, bytes, batches: None, is_copy: false }
     }
 
-    /// Takes whole frames whose batches the caller has checked.
+    /// Takes whole frames whose batches the caller has checked and copied out of an extent.
     pub fn of_frames(bytes: Bytes) -> Self {
-        Self { len: bytes.len(), checked: bytes.len(), bytes, batches: None }
+        Self { len: bytes.len(), checked: bytes.len(), bytes, batches: None, is_copy: true }
     }
 
     /// Takes consecutive batches of a segment that the caller has checked, and leaves them where they are in `bytes`.
@@ -61,7 +63,7 @@ impl WindowContent {
             BatchSpan { frame_at, in_bytes }
         };
         let batches = Some(batches.map(place).collect());
-        Self { bytes, len, checked: len, batches }
+        Self { bytes, len, checked: len, batches, is_copy: false }
     }
 
     pub(super) fn len(&self) -> usize {

@@ -1,6 +1,8 @@
 //! A *job*: the state of one read or timestamp search over a log's segments. This module does no I/O.
 //!
 //! A job scans the data that is already in memory, and then tells the reader which file range or index it needs next.
+//! Once it has batches, it returns them instead of waiting. The exception is a sequential read of an adopted segment,
+//! whose windows may be small: it *gathers* several of them into one answer.
 //!
 //! A job verifies each index entry that it uses: the frame at the entry's position must have the entry's offset. On a
 //! mismatch, either the index is wrong or the frame is damaged. To find out which, the job scans again from the
@@ -57,6 +59,8 @@ pub(super) struct ReadJob {
     has_all_segments: bool,
     /// Whether the job is running and may issue disk reads. If `false`, the job is still queued.
     pub is_active: bool,
+    /// Whether the job may wait for the disk while it holds batches.
+    pub may_gather: bool,
     /// Index of the current segment in `segments`.
     at: usize,
     /// Position of the next frame in the current segment. `None` if it must be located first.
@@ -81,6 +85,10 @@ pub(super) struct ReadJob {
     is_long: bool,
     /// The read buffer that was scanned last.
     held: Option<HeldWindow>,
+    /// Length of the last window that was scanned to its end.
+    last_window_bytes: usize,
+    /// Number of windows that were scanned to their end and were copies; see [`WindowContent::is_copy`].
+    copies: usize,
     /// Length of the batch at `position`, if it is known not to fit; otherwise 0.
     unfit_bytes: u32,
     batches: Vec<Bytes>,
@@ -140,6 +148,7 @@ impl ReadJob {
             segments: wanted.by_ref().take(SEGMENTS_MAX).copied().collect(),
             has_all_segments: wanted.next().is_none(),
             is_active: false,
+            may_gather: false,
             at: 0,
             position: None,
             need: FRAME_PREFIX_BYTES,
@@ -151,6 +160,8 @@ impl ReadJob {
             is_sequential: false,
             is_long: false,
             held: None,
+            last_window_bytes: 0,
+            copies: 0,
             unfit_bytes: 0,
             batches: Vec::new(),
             bytes: 0,
@@ -181,6 +192,10 @@ impl ReadJob {
             ReadGoal::Read { purpose, .. } => purpose,
             ReadGoal::Timestamp(_) => DiskPurpose::Consumer,
         }
+    }
+
+    pub fn has_batches(&self) -> bool {
+        !self.batches.is_empty()
     }
 
     /// Gives the job the result of the disk read that it waited for.
@@ -227,12 +242,13 @@ impl ReadJob {
             }
             let left = segment.bytes - position;
             let need = self.need.min(usize::try_from(left).unwrap_or(usize::MAX));
+            let may_wait = self.batches.is_empty() || (name.is_adopted() && self.gathers(shared));
             let held = match self.window(shared, (name, position), need) {
                 Ok(held) => held,
-                Err(WindowLookup::Loading(place)) if self.batches.is_empty() => {
+                Err(WindowLookup::Loading(place)) if may_wait => {
                     return ReadJobStep::Loading(place);
                 }
-                Err(_) if self.batches.is_empty() => {
+                Err(_) if may_wait => {
                     let held = self.held.as_ref().filter(|h| h.place.0 == name && h.place.1 <= position);
                     if held.is_some_and(|h| h.is_short) {
                         return self.damaged(shared, &segment, position, BadFrame::CutShort);
@@ -248,6 +264,8 @@ impl ReadJob {
                 WindowScanEnd::Elsewhere => {
                     shared.windows.mark_consumed(held.place);
                     self.is_long = true;
+                    self.last_window_bytes = held.content.len();
+                    self.copies += usize::from(held.content.is_copy);
                 }
                 WindowScanEnd::End => {
                     // The next read finds a batch that this window cuts off in the next window.
@@ -262,6 +280,16 @@ impl ReadJob {
                 }
             }
         }
+    }
+
+    /// Whether the job waits for another window of an adopted segment, although it has batches.
+    ///
+    /// A window like the last one must fit whole into the answer, and into the memory of one full disk read.
+    fn gathers(&self, shared: &ReaderShared) -> bool {
+        let ReadGoal::Read { bytes_max, .. } = self.goal else { return false };
+        let bytes_max = bytes_max.min(shared.urgent_read_bytes as usize);
+        let has_room = self.bytes + self.last_window_bytes <= bytes_max;
+        self.may_gather && self.is_sequential && has_room && self.copies < shared.copies_max
     }
 
     /// Returns what to prefetch for the next reads, if this job is a sequential read.

@@ -38,6 +38,7 @@ use self::cursors::SegmentCursors;
 use self::indexes::IndexCache;
 use self::job::{ReadGoal, ReadJob, ReadJobStep};
 use self::job_queue::ReadJobQueue;
+use self::prefetch::PrefetchPlan;
 use self::shared::ReaderShared;
 use self::throttle::BulkReadThrottle;
 use self::windows::{WindowCache, WindowKey};
@@ -59,6 +60,9 @@ const TURN_BYTES: u32 = 512 * 1024;
 /// An index that is loaded only to prefetch is paid for by reading this many times its size. That bounds the waste
 /// when the indexes of all logs that are read do not fit into memory.
 const INDEX_PREFETCH_COST_FACTOR: u64 = 16;
+/// The extents that one read waits for and shares with other logs span at most `1 / SHARED_EXTENTS_SHARE` of
+/// [`ReaderConfig::ahead_bytes_max`]. The chunk cache has 3/16 of that size, so it still holds them for those logs.
+const SHARED_EXTENTS_SHARE: usize = 8;
 
 /// Identifies a [`ReadJob`], which is a read or search in progress. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -81,8 +85,8 @@ pub struct ReaderConfig {
     pub ahead_bytes_max: usize,
     /// Memory budget for indexes, in bytes.
     pub index_bytes_max: usize,
-    /// Maximum number of reads that are served at the same time. Each read holds at most one buffer of up to
-    /// `read_bytes` bytes. The buffer is larger only if a single batch needs it.
+    /// Maximum number of reads that are served at the same time. Each read holds one buffer of up to `read_bytes`
+    /// bytes, or several small ones with about as many in all. A buffer is larger only if a single batch needs it.
     pub reads_in_flight_max: usize,
     /// Maximum number of reads that wait to be served. Further reads end with [`ReadFault::Overloaded`].
     pub waiting_max: usize,
@@ -326,6 +330,8 @@ impl Reader {
             shared: ReaderShared {
                 read_bytes: config.read_bytes,
                 urgent_read_bytes: config.read_bytes,
+                copies_max: (config.ahead_bytes_max / SHARED_EXTENTS_SHARE / config.read_bytes as usize)
+                    .max(1),
                 windows: WindowCache::new(config.ahead_bytes_max, config.read_bytes as usize),
                 indexes: IndexCache::new(config.index_bytes_max),
                 cursors: SegmentCursors::default(),
@@ -528,6 +534,8 @@ impl Reader {
     fn begin(&mut self, mut job: ReadJob) {
         self.shared.stats.reads += 1;
         self.shared.stats.urgent_reads += u64::from(job.is_urgent());
+        // A job that has to queue must hold no batches, since no budget covers them.
+        job.may_gather = self.active < self.config.reads_in_flight_max;
         let walk = job.walk(&mut self.shared);
         if let ReadJobStep::Done(result) = walk {
             self.finish(&job, result);
@@ -557,9 +565,17 @@ impl Reader {
 
     /// Runs an active read or search until it finishes or must wait for the disk.
     fn advance(&mut self, id: ReadJobId) {
-        let job = self.jobs.get_mut(&id).expect("the caller looked it up");
+        let mut job = self.jobs.get_mut(&id).expect("the caller looked it up");
         let who = (job.purpose(), job.is_urgent());
-        match job.walk(&mut self.shared) {
+        let mut step = job.walk(&mut self.shared);
+        if job.has_batches() {
+            // The job is gathering. Prefetching keeps several of its windows in flight, beginning with the next one.
+            let plan = job.ahead(&mut self.shared);
+            self.prefetch(plan, who);
+            job = self.jobs.get_mut(&id).expect("it was there just now");
+            step = job.walk(&mut self.shared);
+        }
+        match step {
             ReadJobStep::Done(result) => {
                 let job = self.jobs.remove(&id).expect("it was there just now");
                 self.active -= 1;
@@ -596,14 +612,13 @@ impl Reader {
 
     fn finish(&mut self, job: &ReadJob, result: Result<ReadOutput, ReadFault>) {
         if result.is_ok() {
-            self.prefetch(job);
+            let plan = job.ahead(&mut self.shared);
+            self.prefetch(plan, (job.purpose(), job.is_urgent()));
         }
         self.done.push_back(FinishedRead { ticket: job.ticket, result });
     }
 
-    fn prefetch(&mut self, job: &ReadJob) {
-        let plan = job.ahead(&mut self.shared);
-        let (purpose, is_urgent) = (job.purpose(), job.is_urgent());
+    fn prefetch(&mut self, plan: PrefetchPlan, (purpose, is_urgent): (DiskPurpose, bool)) {
         for (place, len) in plan.windows {
             self.last_serial += 1;
             let serial = self.last_serial;
@@ -692,7 +707,14 @@ impl Reader {
                     }
                 };
                 for id in waiters {
-                    self.fail(id, fault.clone());
+                    match self.jobs.get_mut(&id) {
+                        // The job returns what it has gathered, and the caller's next read reports the fault.
+                        Some(job) if job.has_batches() => {
+                            job.may_gather = false;
+                            self.advance(id);
+                        }
+                        _ => self.fail(id, fault.clone()),
+                    }
                 }
             }
         }

@@ -44,7 +44,9 @@ pub(super) fn plan(
     let (mut plan, mut steps) = (PrefetchPlan::default(), 0);
     for ((name, mut position), size) in segments {
         let entries = shared.indexes.get(name).map(|index| index.entries());
-        if entries.is_none() && has_use_for_index && size > position + window {
+        // A read of an adopted file returns one extent, which may be much less than a window.
+        let one_read = if name.is_adopted() { INTERVAL_BYTES } else { window };
+        if entries.is_none() && has_use_for_index && size > position + one_read {
             plan.index.get_or_insert((name, size));
         }
         let entries = entries.filter(|_| has_use_for_index).unwrap_or_default();

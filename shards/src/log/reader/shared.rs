@@ -15,6 +15,8 @@ pub(super) struct ReaderShared {
     pub read_bytes: u32,
     /// Bytes per disk read for a high-priority sequential consumer. Writes do not shrink this size.
     pub urgent_read_bytes: u32,
+    /// A job that has scanned this many copied windows waits for no further one.
+    pub copies_max: usize,
     pub windows: WindowCache,
     pub indexes: IndexCache,
     pub cursors: SegmentCursors,

@@ -1,3 +1,4 @@
+mod adopted;
 mod faults;
 mod prefetch;
 mod random;
