@@ -8,6 +8,12 @@ use std::path::Path;
 /// Maximum size in bytes of an index or checkpoint file. Such a file is read as a whole.
 pub const WHOLE_BYTES_MAX: u64 = 1 << 30;
 
+#[cfg(test)]
+thread_local! {
+    /// Number of bytes that this thread has read.
+    pub static READ_BYTES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 #[derive(Debug)]
 pub struct InspectedFile {
     file: File,
@@ -35,6 +41,8 @@ impl InspectedFile {
                 Err(e) => return Err(e),
             }
         }
+        #[cfg(test)]
+        READ_BYTES.set(READ_BYTES.get() + filled);
         bytes.truncate(filled);
         Ok(bytes)
     }

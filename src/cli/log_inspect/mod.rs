@@ -121,9 +121,15 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
             match kind {
                 LogFileKind::Segment => segment::inspect(path, &mut report, known)?,
                 LogFileKind::Index => index::inspect(path, &mut report)?,
-                LogFileKind::Adopted(name) => adopted::inspect(path, *name, &mut report, known)?,
-                LogFileKind::Checkpoint | LogFileKind::Journal => {}
+                LogFileKind::Adopted(_) | LogFileKind::Checkpoint | LogFileKind::Journal => {}
             }
+        }
+        let links = files.iter().filter_map(|(kind, path)| match kind {
+            LogFileKind::Adopted(name) => Some((path.as_path(), *name)),
+            _ => None,
+        });
+        for links in adopted::group_by_file(links) {
+            adopted::inspect(&links, &mut report, &mut known)?;
         }
         if is_whole {
             missing(path, &mut report, &known)?;
@@ -136,7 +142,7 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
             }
             Some(LogFileKind::Segment) => segment::inspect(path, &mut report, &mut known)?,
             Some(LogFileKind::Adopted(name)) => {
-                adopted::inspect(&path.with_extension("log"), name, &mut report, &mut known)?
+                adopted::inspect(&[(path.with_extension("log").as_path(), name)], &mut report, &mut known)?
             }
             Some(LogFileKind::Index) => index::inspect(path, &mut report)?,
             None => {

@@ -8,7 +8,7 @@ use highwater_shards::batch::{BatchBuilder, put_patched};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use highwater_shards::log::Note;
 use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, ReplayStart};
-use highwater_shards::log::disk::SECTOR;
+use highwater_shards::log::disk::{ADOPTED, SECTOR};
 use highwater_shards::log::journal::{Journal, JournalConfig, JournalEvent, JournalStart, Urgency};
 use highwater_shards::log::segment::SegmentMeta;
 use highwater_shards::log::segment::format::{Seed, SegmentHeader, put_frame_header};
@@ -186,6 +186,43 @@ impl Data {
     }
 }
 
+/// Writes a journal file of 8 MiB in which three partitions have 20 batches each, and links it into their folders
+/// under `root`. The values of partition `i` consist of the byte `0xa0 + i`. Returns the links.
+fn write_shared_file(root: &Path) -> [PathBuf; 3] {
+    let config = JournalConfig {
+        file_bytes: 8 << 20,
+        batch_bytes_max: 128 << 10,
+        chunk_bytes_max: 256 << 10,
+        ..JournalConfig::new(ShardId(0), 77)
+    };
+    let (mut journal, mut files) = (Journal::new(config, JournalStart::Begin), Files::new());
+    carry_out(&mut journal, &mut files);
+    let partitions = [0, 1, 2].map(|index| PartitionId { index: PartitionIndex(index), ..partition() });
+    for base in 0..20 {
+        for partition in partitions {
+            let value = vec![0xa0 + partition.index.0 as u8; 100_000];
+            let batch = BatchBuilder::new().record(1, None, Some(&value)).build();
+            journal
+                .append(Instant::ZERO, partition, Offset(base), LeaderEpoch(3), &batch, Urgency::Sync)
+                .unwrap();
+            carry_out(&mut journal, &mut files);
+        }
+    }
+    let origin = [77, journal.incarnation(), 0].map(u64::to_be_bytes);
+    let generation = ADOPTED | crc_fast::crc32_iscsi(origin.as_flattened());
+    let links = partitions.map(|partition| {
+        let folder = root.join(FolderName(partition).to_string());
+        fs::create_dir_all(&folder).unwrap();
+        folder.join(format!("{}.log", SegmentName { partition, base: Offset(0), generation }))
+    });
+    let (_, content) = files.into_iter().find(|(name, _)| name.to_string() == FileNo(0).to_string()).unwrap();
+    fs::write(&links[0], content).unwrap();
+    for link in &links[1..] {
+        fs::hard_link(&links[0], link).unwrap();
+    }
+    links
+}
+
 /// Inspects `path`. Returns the output lines, parsed as JSON, and whether damage was found.
 fn inspected(path: &Path, batches: bool) -> (Vec<Value>, bool) {
     let mut out = Vec::new();
@@ -352,6 +389,23 @@ fn a_data_directory_without_its_partitions_is_damaged() {
     let data = Data::new();
     fs::remove_dir_all(data.0.join("partitions")).unwrap();
     assert!(inspected(&data.0, false).1);
+}
+
+#[test]
+fn a_shared_file_is_read_once_and_each_share_is_checked() {
+    let data = Data::new();
+    let root = data.0.join("shared");
+    let links = write_shared_file(&root);
+    let batches = || {
+        let (lines, _) = inspected(&root, false);
+        Vec::from_iter(of_kind(&lines, "segment").iter().map(|line| line["batches"].as_u64().unwrap()))
+    };
+    let (content, before) = (fs::read(&links[0]).unwrap(), file::READ_BYTES.get());
+    assert_eq!(batches(), [20, 20, 20]);
+    assert!(file::READ_BYTES.get() - before <= content.len());
+
+    flip(&links[0], content.windows(64).position(|bytes| bytes == [0xa0; 64]).unwrap() + 100);
+    assert_eq!(batches(), [0, 20, 20]);
 }
 
 #[test]
