@@ -54,12 +54,22 @@ pub struct PeerCapabilities {
     pub reports_stalls: bool,
     /// Whether its release supports feature level 10.
     pub supports_veto: bool,
+    /// Whether its release supports feature level 15.
+    #[doc(hidden)]
+    pub supports_space: bool,
 }
 
 impl PeerCapabilities {
     /// Describes a node that takes part in everything and may lead.
     pub fn new(node: NodeId) -> Self {
-        Self { node, repairs: true, may_lead: true, reports_stalls: true, supports_veto: true }
+        Self {
+            node,
+            repairs: true,
+            may_lead: true,
+            reports_stalls: true,
+            supports_veto: true,
+            supports_space: true,
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use highwater_shards::ids::NodeId;
 use crate::declarations::{
     DURABILITY, Declaration, Declarations, Disagreement, PARTITIONS, RACK_AWARE, REPLICATION_FACTOR,
 };
-use crate::image::{Image, Topic};
+use crate::image::{FeatureLevel, Image, Topic};
 use crate::placement::Placement;
 use crate::services::service_of;
 use crate::topic_config::{self, TopicDefaults, is_tiered};
@@ -93,6 +93,15 @@ impl Image {
         names.into_iter().filter_map(of_name).collect()
     }
 
+    /// Whether nodes differ in their largest batch, and all support the level that allows it, which is not reached yet.
+    #[doc(hidden)]
+    pub fn awaits_unequal_batch_limits(&self) -> bool {
+        let all = &self.declarations;
+        self.feature_level < FeatureLevel::SPACE
+            && all.nodes.values().any(|(_, declared)| declared.batch_bytes_limit != all.batch_bytes_limit)
+            && self.supported_level() >= FeatureLevel::SPACE
+    }
+
     /// Whether the node has all that the topic needs. A node that has declared nothing counts as having it.
     #[doc(hidden)]
     pub fn can_serve(&self, node: NodeId, topic: &Topic) -> bool {
@@ -108,7 +117,7 @@ impl Image {
         let lacks_service = |service: &str| {
             !declared.services.contains(service) && others().any(|other| other.services.contains(service))
         };
-        if declared.batch_bytes_limit != all.batch_bytes_limit {
+        if self.feature_level < FeatureLevel::SPACE && declared.batch_bytes_limit != all.batch_bytes_limit {
             Some("differs from the other nodes in its largest batch (`storage.journal_file_bytes`)")
         } else if declared.bucket.is_none() && is_tiered(&topic.config) {
             Some("has no bucket (`storage.remote.url`)")

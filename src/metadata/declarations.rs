@@ -47,7 +47,7 @@ pub struct Declaration {
     pub services: BTreeSet<String>,
     /// Whether its program can compress records.
     pub compresses: bool,
-    /// The largest batch that its journal takes. Only nodes with the same limit replicate from each other.
+    /// The largest batch that it takes from a producer. Below feature level 15, all nodes need the same limit.
     pub batch_bytes_limit: u32,
 }
 

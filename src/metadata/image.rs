@@ -119,8 +119,12 @@ impl FeatureLevel {
     /// At this level and above, the metadata may hold mirrors and their copies.
     #[doc(hidden)]
     pub const MIRRORS: Self = Self(14);
+    /// Nodes that support this level copy batches of any size that a frame holds. At this level and above, a node serves
+    /// topics whatever its largest batch is.
+    #[doc(hidden)]
+    pub const SPACE: Self = Self(15);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(14);
+    pub const HIGHEST: Self = Self(15);
 }
 
 impl Default for FeatureLevel {

@@ -1,5 +1,5 @@
 //! The duties of the node that leads the metadata log. It fences dead nodes, moves leadership back to preferred
-//! replicas, reassigns the replicas of removed nodes, and raises the feature level for majorities.
+//! replicas, reassigns the replicas of removed nodes, and raises the feature level where the cluster needs it.
 //!
 //! This module runs on the control core and is pure.
 
@@ -169,6 +169,19 @@ impl ControllerDuties {
             Command::SetFeatureLevel(level)
         })
     }
+}
+
+/// Returns the command that raises the feature level, if nodes differ in their largest batch. That ends the way back to
+/// the releases which would not replicate between such nodes.
+pub(super) fn allow_unequal_batch_limits(image: &Image) -> Option<Command> {
+    image.awaits_unequal_batch_limits().then(|| {
+        let level = FeatureLevel::SPACE;
+        tracing::info!(
+            "raising the feature level to {}, because nodes differ in their largest batch",
+            level.0
+        );
+        Command::SetFeatureLevel(level)
+    })
 }
 
 /// Returns the command that stores those of a new controller's `defaults` that must be the same on all nodes.

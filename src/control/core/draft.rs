@@ -34,7 +34,7 @@ pub(super) enum InternalCommand {
     Stop,
     FenceSelf,
     Fence,
-    EnableMajorityCommit,
+    RaiseLevel,
     EnableBalancer,
 }
 

@@ -101,7 +101,8 @@ impl Control {
                 self.stats.fences += 1;
                 want(InternalCommand::Fence, Some(command));
             }
-            want(InternalCommand::EnableMajorityCommit, self.controller.enable_majority_commit(image));
+            want(InternalCommand::RaiseLevel, self.controller.enable_majority_commit(image));
+            want(InternalCommand::RaiseLevel, super::controller::allow_unequal_batch_limits(image));
         }
         all
     }
@@ -160,7 +161,7 @@ impl Control {
             | (InternalCommand::TakeControl, Outcome::ControlTaken(_))
             | (InternalCommand::Defaults, Outcome::ClusterConfigSet(_))
             | (InternalCommand::Listeners | InternalCommand::Declare, Outcome::NodeConfigSet(_))
-            | (InternalCommand::EnableMajorityCommit, Outcome::FeatureLevelSet(_))
+            | (InternalCommand::RaiseLevel, Outcome::FeatureLevelSet(_))
             | (InternalCommand::EnableBalancer, Outcome::Stored(_))
             // The shard learns the result from its next assignment.
             | (InternalCommand::HandOver, Outcome::Elected(_))
@@ -219,7 +220,7 @@ impl Control {
                 | InternalCommand::Unfence
                 | InternalCommand::TakeControl
                 | InternalCommand::Defaults
-                | InternalCommand::EnableMajorityCommit
+                | InternalCommand::RaiseLevel
                 | InternalCommand::EnableBalancer
                 | InternalCommand::Stop
                 | InternalCommand::FenceSelf => {}

@@ -274,6 +274,7 @@ impl World {
             PeerCapabilities {
                 repairs,
                 reports_stalls: repairs,
+                supports_space: repairs,
                 supports_veto: repairs && !self.before_level_10.contains(&node),
                 ..PeerCapabilities::new(node)
             }

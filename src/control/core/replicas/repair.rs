@@ -51,6 +51,7 @@ impl LogComparisons {
                 (info.feature_level >= FeatureLevel::REPAIR, info.capabilities.leader);
             peer.reports_stalls = info.feature_level >= FeatureLevel::QUORUM;
             peer.supports_veto = info.feature_level >= FeatureLevel::VETO;
+            peer.supports_space = info.feature_level >= FeatureLevel::SPACE;
             peer
         });
         let peers: Arc<[PeerCapabilities]> = peers.collect();

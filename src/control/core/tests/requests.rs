@@ -457,6 +457,36 @@ fn setting_that_a_node_does_not_know_is_refused_until_the_node_is_upgraded() {
 }
 
 #[test]
+fn the_level_rises_once_nodes_differ_in_their_largest_batch_and_all_support_that() {
+    use highwater_metadata::declarations::Declaration;
+
+    let mut world = World::serving(1);
+    world.ask(1, create(&["t"], 1));
+    world.run();
+    let mut start = |id: u32, feature_level: FeatureLevel, less: u32| {
+        let (node, incarnation) = (NodeId(id), Incarnation(world.control.image().revision.0));
+        let register = RegisterNode {
+            node,
+            incarnation,
+            disk: DiskId(id.into()),
+            feature_level,
+            ..RegisterNode::default()
+        };
+        world.commit_of_another(vec![Command::RegisterNode(register)]);
+        let epoch = world.control.image().nodes[&node].epoch;
+        let mut declaration = Declaration::of(&TopicDefaults::default());
+        declaration.batch_bytes_limit -= less;
+        world.commit_of_another(vec![Command::Declare { node, epoch, declaration }]);
+        world.run();
+        let image = world.control.image();
+        (image.feature_level, image.can_serve(node, image.topic("t").unwrap()))
+    };
+    assert_eq!(start(2, FeatureLevel::HIGHEST, 0), (FeatureLevel::DECLARATIONS, true));
+    assert_eq!(start(3, FeatureLevel::MIRRORS, 1), (FeatureLevel::DECLARATIONS, false));
+    assert_eq!(start(3, FeatureLevel::HIGHEST, 1), (FeatureLevel::SPACE, true));
+}
+
+#[test]
 fn an_internal_topic_that_an_operator_creates_gets_its_settings() {
     let mut world = World::serving(1);
     world.ask(1, create(&["__transaction_state"], 1));
