@@ -225,8 +225,7 @@ impl<W: World> Follower<W> {
         let (topic, index, node) = (&self.topic, self.id.index, self.node.settings.node);
         match error {
             PartitionError::BatchTooLarge => Trouble::Lasting(format!(
-                "{topic}/{index} has a batch of more than {} bytes: raise `storage.journal_file_bytes` on all nodes",
-                self.node.settings.batch_bytes_max
+                "{topic}/{index} has a batch that is too large for this cluster to replicate"
             )),
             _ => Trouble::Passing(format!("the log of {topic}/{index} on node {node} is not ready: {error}")),
         }

@@ -108,7 +108,7 @@ pub struct Settings {
     pub node: NodeId,
     /// Half is for the answers of fetches, and half for batches that are not committed yet.
     pub memory_bytes: usize,
-    /// The largest batch that this node's log takes.
+    /// The largest batch that this node takes from a producer.
     pub batch_bytes_max: u32,
     /// How often a source's topics, settings and groups are read.
     pub interval: Duration,

@@ -85,6 +85,9 @@ pub const RECORD_SET_BATCHES_MAX: usize = 1024;
 /// batch. In a produce request to a compacted topic, the limit applies to the total of all batches for one partition.
 #[cfg_attr(not(internals), doc(hidden))]
 pub const UNPACKED_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The largest batch that replicas copy from each other, whatever their settings. It fits one frame of a replication
+/// stream, with the header of its message and the fillers before it.
+pub(crate) const COPIED_BYTES_MAX: u32 = (128 << 20) - (64 << 10);
 
 pub(crate) const MAGIC_AT: usize = 16;
 const CRC_AT: usize = 17;

@@ -81,6 +81,7 @@ pub struct Partition {
     pub(crate) producer_expiry: Duration,
     ledger: Option<Box<Ledger>>,
     is_fully_replicated: bool,
+    pub(crate) has_other_replicas: bool,
     /// The newest leader epoch whose start the log has reached, and the log end that it needs for that. The epoch of the
     /// last record may be newer.
     joined: Option<(LeaderEpoch, Offset)>,
@@ -193,6 +194,7 @@ impl Partition {
             producer_expiry: producers::EXPIRY,
             ledger: None,
             is_fully_replicated: false,
+            has_other_replicas: false,
             joined: None,
             compares: false,
             trust: trust::ReplicaTrust::default(),
@@ -262,6 +264,7 @@ impl Partition {
         self.partition_epoch = assignment.partition_epoch;
         self.config = assignment.config;
         self.is_fully_replicated = assignment.isr.len() == assignment.replicas.len();
+        self.has_other_replicas = assignment.replicas.len() > 1;
         if assignment.leader != Some(self.node) {
             return self.assign_follower(assignment);
         }

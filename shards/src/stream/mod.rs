@@ -50,6 +50,7 @@ pub(crate) use repair::{
 /// Largest frame that a shard accepts from a peer, in bytes. Frames are normally far smaller, but one large batch makes
 /// a large frame.
 pub const FRAME_BYTES_MAX: u32 = 128 * 1024 * 1024;
+const _: () = assert!(crate::batch::COPIED_BYTES_MAX < FRAME_BYTES_MAX);
 
 /// Target frame size, in bytes. A frame is sent once it reaches this size, and the next message begins a new frame.
 pub const FRAME_BYTES_WANTED: usize = 1024 * 1024;
@@ -69,8 +70,8 @@ pub struct Handle(pub u32);
 pub struct Hello {
     /// The sender's protocol version, which must equal the receiver's [`VERSION`].
     pub version: u16,
-    /// The sender's maximum batch size, in bytes. It must be the same on all nodes of a cluster, because a follower
-    /// must be able to store what its leader has accepted.
+    /// The largest batch that the sender takes from a producer, in bytes. Only releases below feature level 15 read it:
+    /// they close the stream unless it equals their own.
     pub batch_bytes_max: u32,
 }
 

@@ -20,8 +20,8 @@ use crate::kafka::messages::api_versions::{ApiVersion, ApiVersionsRequest};
 use access::why_unreachable;
 pub use access::{ANSWER_GRACE, BlockingStream, ClientCredentials, ConnectionSecurity};
 
-/// Maximum size of a response in bytes, enough for the metadata of a large cluster.
-pub const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a response in bytes, enough for the largest batch that replicas copy.
+pub const ANSWER_BYTES_MAX: usize = 129 << 20;
 pub const CLIENT_ID: &str = "highwater-cli";
 
 /// A connection that knows which API versions the node offers.

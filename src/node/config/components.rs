@@ -40,7 +40,7 @@ impl Storage {
     }
 
     /// Returns these settings with smaller journals, if theirs are the default and would take much of the disk.
-    /// [`Self::batch_bytes_max`] must still be taken from the original, because all nodes agree on it.
+    /// [`Self::batch_bytes_max`] must still be taken from the original, so that it does not depend on the disk.
     #[cfg(any(test, feature = "node"))]
     pub(crate) fn fitted(&self, shards: usize, disk_bytes: Option<u64>) -> Self {
         let (default, mut fitted) = (Config::default().storage, self.clone());

@@ -15,7 +15,7 @@ use super::filter::{BatchRetention, FilterBuffers, RecordFilter, records};
 use super::keys::KeyMap;
 use super::segment_writer::{QueuedDiskOp, SegmentWriter};
 use super::{CompactionResult, Failure, GENERATION_MAX, Job, Outcome, SegmentDefect};
-use crate::batch::{max_timestamp_ms, parse_header};
+use crate::batch::{COPIED_BYTES_MAX, max_timestamp_ms, parse_header};
 use crate::ids::{Map, Offset, PartitionId, ProducerId};
 use crate::transaction::ledger::Ledger;
 
@@ -151,7 +151,7 @@ impl Cleaning {
             now_ms: job.now_ms,
             tombstone_ms: job.tombstone_ms,
             decompressed_bytes_max: limits.decompressed_bytes_max,
-            batch_bytes_max: limits.batch_bytes_max,
+            batch_bytes_max: limits.batch_bytes_max.min(COPIED_BYTES_MAX as usize),
             ledger: Ledger::default(),
             removes_markers: false,
             removable: Offset(u64::MAX),

@@ -94,8 +94,8 @@ pub struct CleanerLimits {
     /// Maximum size of a rewritten batch, in bytes. Recompression can make a batch grow. If the batch would grow beyond
     /// this limit, the original batch is copied instead.
     ///
-    /// The limit must be at least the size of the largest batch that can be appended
-    /// (`JournalConfig::batch_bytes_max`).
+    /// A stored batch that already exceeds the limit is rewritten if it does not grow. No batch grows beyond what
+    /// replicas can copy.
     pub batch_bytes_max: usize,
 }
 

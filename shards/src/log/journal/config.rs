@@ -31,7 +31,8 @@ pub struct JournalConfig {
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,
-    /// Maximum size of an appended batch, in bytes. A batch that exceeds a journal file gets a larger one.
+    /// Maximum size of a producer's batch, in bytes. A batch that is copied from another log may be larger. A batch
+    /// that exceeds a journal file gets a larger one.
     pub batch_bytes_max: usize,
     /// Soft limit on the size of one journal write, in bytes; a multiple of [`SECTOR`]. A single large batch may exceed
     /// the limit.

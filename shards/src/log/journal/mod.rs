@@ -41,6 +41,7 @@ use writer::JournalWriter;
 
 use super::disk::{DiskEvent, DiskOp, FileNo};
 use super::{FatalReason, Lsn, Mark, Note};
+use crate::batch::COPIED_BYTES_MAX;
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::stats::JournalStats;
 use crate::time::Instant;
@@ -201,7 +202,7 @@ impl Journal {
     /// [`AppendRefused`] says why nothing was appended.
     ///
     /// # Panics
-    /// Panics if `batch` is longer than `batch_bytes_max` or shorter than a batch header.
+    /// Panics if `batch` is shorter than a batch header, or longer than both `batch_bytes_max` and what replicas copy.
     pub fn append(
         &mut self,
         now: Instant,
@@ -211,7 +212,8 @@ impl Journal {
         batch: &[u8],
         urgency: Urgency,
     ) -> Result<AppendedBatch, AppendRefused> {
-        assert!(batch.len() <= self.config.batch_bytes_max, "the largest batch was configured");
+        let bytes_max = self.config.batch_bytes_max.max(COPIED_BYTES_MAX as usize);
+        assert!(batch.len() <= bytes_max, "the largest batch was configured");
         match self.running() {
             Some(writer) => writer.append(now, partition, base, epoch, batch, urgency),
             None => Err(AppendRefused::NotReady),

@@ -827,7 +827,8 @@ impl JournalWriter {
 
     pub fn is_overloaded(&self, need: usize) -> bool {
         let bytes_max = self.config.backlog_bytes_max.saturating_mul(OVERLOAD_FACTOR);
-        self.unflushed_bytes > 0 && self.unflushed_bytes + need > bytes_max
+        // A huge batch may exceed the limit. It cannot wait for an empty backlog, because its own mark precedes it.
+        self.unflushed_bytes + need.min(bytes_max / 4 * 3) > bytes_max
     }
 
     pub fn lacks_space(&self) -> bool {

@@ -65,6 +65,8 @@ impl Backlog {
     ) -> Result<(), AppendRefused> {
         let reserved = reserves * reserve(core);
         let journal = core.journal.as_ref().ok_or(AppendRefused::NotReady)?;
+        // A huge batch may exceed the limit. Other partitions' appends would never leave it all the room.
+        let len = len.min(core.config.unmoved_bytes_max / 2);
         let has_room =
             self.unmoved_bytes == 0 || self.unmoved_bytes + len + reserved <= core.config.unmoved_bytes_max;
         self.is_under_pressure = !has_room;

@@ -142,6 +142,10 @@ impl Replicas {
         bytes: &[u8],
     ) -> Result<(), PartitionError> {
         let partition = &mut self.partitions[slot];
+        // Such a batch could never be committed, and would hold up all that follow it.
+        if header.len > batch::COPIED_BYTES_MAX && partition.has_other_replicas {
+            return Err(PartitionError::BatchTooLarge);
+        }
         let base = partition.log_end();
         // A lost marker leaves its transaction hanging, so it does not wait for the flush interval.
         let urgency =

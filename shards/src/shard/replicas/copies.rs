@@ -3,7 +3,7 @@
 use super::Replicas;
 use super::appends::AppendOptions;
 use super::fairness::WriterFlow;
-use crate::batch;
+use crate::batch::{self, COPIED_BYTES_MAX};
 use crate::ids::LeaderEpoch;
 use crate::log::Slot;
 use crate::mail::copy::{CopyOp, CopyPhase, CopyStep};
@@ -54,6 +54,8 @@ impl Replicas {
         mut batches: &[u8],
     ) -> Result<(), PartitionError> {
         self.check_floor(slot)?;
+        let bytes_max =
+            self.batch_bytes_max.max(if self.peers_take_any_batch { COPIED_BYTES_MAX } else { 0 });
         while !batches.is_empty() {
             let header = batch::parse_header(batches)?;
             let bytes = batches.split_off(..header.len as usize).filter(|bytes| batch::check_crc(bytes));
@@ -61,7 +63,7 @@ impl Replicas {
             if header.base() != Some(self.partitions[slot].log_end()) {
                 return Err(PartitionError::OffsetOutOfRange);
             }
-            if header.len > self.batch_bytes_max {
+            if header.len > bytes_max {
                 return Err(PartitionError::BatchTooLarge);
             }
             if header.producer.is_some() {

@@ -82,6 +82,8 @@ pub struct Replicas {
     pub shard: ShardId,
     /// Size in bytes of the largest batch that any topic may allow.
     pub batch_bytes_max: u32,
+    /// Whether no node is known to refuse a leader's batch that exceeds `batch_bytes_max`, as older releases do.
+    pub peers_take_any_batch: bool,
     /// Time of the last input.
     pub now: Instant,
     pub partitions: ReplicaTable,
@@ -141,6 +143,7 @@ impl Replicas {
         Self {
             shard: config.shard,
             batch_bytes_max: config.batch_bytes_max(),
+            peers_take_any_batch: true,
             now: Instant::ZERO,
             partitions: ReplicaTable::new(config.node),
             producer_budget: ProducerBudget::new(usize::MAX),

@@ -2,7 +2,7 @@
 
 use super::core::ReplicationCore;
 use super::relinquish::cut;
-use crate::batch::{self, BatchError, BatchHeader};
+use crate::batch::{self, BatchError, BatchHeader, COPIED_BYTES_MAX};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::partition::Partition;
@@ -33,9 +33,8 @@ pub(super) fn append_batch(
     if !batch::check_crc(batch) {
         return Err(BatchError::Corrupt.into());
     }
-    if header.len > replicas.batch_bytes_max {
-        let limit = replicas.batch_bytes_max;
-        return Err(BatchError::TooLarge { len: header.len, limit }.into());
+    if header.len > COPIED_BYTES_MAX {
+        return Err(BatchError::TooLarge { len: header.len, limit: COPIED_BYTES_MAX }.into());
     }
     let partition = &replicas.partitions[slot];
     let (base, batch_epoch) = fits(partition, &header)?;

@@ -6,10 +6,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use crate::batch::COPIED_BYTES_MAX;
 use crate::front::CloseReason;
 use crate::ids::{ConnId, Map, NodeId, RegistrationEpoch, ShardId};
 use crate::shard::io::ReplicationOutput;
-use crate::stream::{Encoder, FRAME_BYTES_WANTED, Hello, StreamError};
+use crate::stream::{Encoder, FRAME_BYTES_WANTED};
 
 #[derive(Debug, Default)]
 pub(super) struct Streams {
@@ -32,7 +33,7 @@ pub(super) struct StreamPeer {
 #[derive(Debug)]
 pub(super) struct ReplicationStream {
     peer: StreamPeer,
-    /// Whether the other side has sent its [`Hello`].
+    /// Whether the other side has sent its `Hello`.
     hello_received: bool,
     closing: bool,
     receiving: bool,
@@ -125,21 +126,13 @@ impl Streams {
         Some(stream.peer)
     }
 
-    /// Handles the other side's [`Hello`]. Both nodes must have the same limit on the size of a batch.
-    pub fn on_hello(&mut self, conn: ConnId, hello: Hello, batch_bytes_max: u32) -> Result<(), StreamError> {
-        let Some(stream) = self.all.get_mut(&conn) else { return Ok(()) };
-        if hello.batch_bytes_max != batch_bytes_max {
-            tracing::error!(
-                node = %stream.peer.node, ours = batch_bytes_max, theirs = hello.batch_bytes_max,
-                "the nodes differ in their largest batch size; give all nodes the same storage settings"
-            );
-            return Err(StreamError::Impossible("a largest batch size that differs from this node's"));
+    pub fn on_hello(&mut self, conn: ConnId) {
+        if let Some(stream) = self.all.get_mut(&conn) {
+            stream.hello_received = true;
         }
-        stream.hello_received = true;
-        Ok(())
     }
 
-    /// Whether the other side has sent its [`Hello`], which must come first.
+    /// Whether the other side has sent its `Hello`, which must come first.
     pub fn has_received_hello(&self, conn: ConnId) -> bool {
         self.all.get(&conn).is_some_and(|stream| stream.hello_received)
     }
@@ -201,6 +194,14 @@ impl Streams {
     /// Sends the stream's buffered messages once they reach the target frame size.
     pub fn flush_when_full(&mut self, outputs: &mut VecDeque<ReplicationOutput>, conn: ConnId) {
         if self.all.get(&conn).is_some_and(ReplicationStream::has_full_frame) {
+            self.flush(outputs, conn);
+        }
+    }
+
+    /// Sends the stream's buffered messages if batches of `bytes` would not fit into one frame with them.
+    pub fn make_room(&mut self, outputs: &mut VecDeque<ReplicationOutput>, conn: ConnId, bytes: usize) {
+        if self.all.get(&conn).is_some_and(|stream| stream.encoder.len() + bytes > COPIED_BYTES_MAX as usize)
+        {
             self.flush(outputs, conn);
         }
     }

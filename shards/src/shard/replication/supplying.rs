@@ -94,6 +94,7 @@ pub(super) fn on_supply_read(
         Err(_) => (Bytes::new(), want.from),
         Ok(_) => (Bytes::new(), want.to),
     };
+    core.streams.make_room(&mut core.outputs, conn, batches.len());
     let supply = RangeResponse { from: want.from, log_start: partition.log_start(), resumes, batches };
     if let Some(encoder) = core.streams.encoder_for(conn) {
         encoder.repair(handle, RepairMessage::RangeResponse(supply));

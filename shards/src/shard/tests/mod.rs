@@ -21,6 +21,7 @@ mod quorum;
 mod random;
 mod repair;
 mod second_faults;
+mod sizes;
 mod skipping;
 mod stalls;
 mod streams;

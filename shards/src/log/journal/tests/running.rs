@@ -330,6 +330,17 @@ fn failed_write_and_failed_sync_end_the_journal_at_once() {
 }
 
 #[test]
+fn one_batch_beyond_the_backlog_passes_behind_a_small_entry() {
+    let mut rig = Rig::new(JournalConfig { backlog_bytes_max: 4000, ..config() });
+    rig.run();
+    rig.lazy(100);
+    rig.lazy(15_000);
+    assert_eq!(rig.append(15_000, Urgency::Lazy), Err(AppendRefused::Overloaded));
+    rig.run();
+    assert_eq!(rig.flushed, 2);
+}
+
+#[test]
 fn backlog_flushes_at_once_and_clears_at_half() {
     let mut rig = Rig::new(JournalConfig { backlog_bytes_max: 20_000, ..config() });
     rig.run();

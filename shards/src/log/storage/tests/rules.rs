@@ -220,6 +220,17 @@ fn a_full_journal_has_room_to_delete_a_log() {
 }
 
 #[test]
+fn one_batch_beyond_the_bound_on_unmoved_bytes_passes_beside_other_logs() {
+    let config = small_config();
+    let len = config.unmoved_bytes_max as usize;
+    let mut rig = Rig::with(config, 4);
+    rig.recover();
+    rig.append(0, 100, Urgency::Sync).unwrap();
+    rig.append(1, len, Urgency::Sync).unwrap();
+    assert_eq!(rig.append(1, len, Urgency::Sync), Err(AppendRefused::Overloaded));
+}
+
+#[test]
 fn throttle_grows_from_the_soft_bound_to_the_hard_one() {
     let mut config = small_config();
     config.unmoved_bytes_max = 256 * 1024;

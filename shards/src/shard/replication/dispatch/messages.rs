@@ -142,9 +142,7 @@ impl ShardReplication {
                 }
             };
             match message {
-                FromFollower::Hello(hello) => {
-                    self.core.streams.on_hello(conn, hello, replicas.batch_bytes_max)?
-                }
+                FromFollower::Hello(_) => self.core.streams.on_hello(conn),
                 FromFollower::Subscribe(asked) => {
                     let log_info = self.leading.take_announced_log_info(conn, asked.handle);
                     self.on_subscribe(replicas, conn, &asked, log_info)?;
@@ -319,7 +317,7 @@ impl ShardReplication {
         };
         let Self { core, following, repairs, .. } = self;
         match message {
-            FromLeader::Hello(hello) => core.streams.on_hello(conn, hello, replicas.batch_bytes_max)?,
+            FromLeader::Hello(_) => core.streams.on_hello(conn),
             FromLeader::Accepted { handle, leader_epoch, ends } => {
                 if let Some(slot) = following.subscribed(replicas, conn, handle, leader_epoch) {
                     following.on_accepted(slot, ends.high_watermark);

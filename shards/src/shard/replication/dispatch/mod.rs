@@ -185,6 +185,7 @@ impl ShardReplication {
         match directive {
             ShardCommand::Peers(peers) => {
                 self.core.peers.set_capabilities(&peers);
+                replicas.peers_take_any_batch = peers.iter().all(|peer| peer.supports_space);
                 replicas.storage.store_removed(self.core.peers.all_support_veto());
                 self.decide_all(replicas);
             }

@@ -9,6 +9,7 @@ use super::super::timer::ReplicationTimer;
 use super::throttle::Allowance;
 use super::urgency::CatchUpUrgency;
 use super::{FollowerSubscription, Leading, Subscriber};
+use crate::batch::COPIED_BYTES_MAX;
 use crate::front::Throttles;
 use crate::ids::ConnId;
 use crate::log::Slot;
@@ -211,10 +212,23 @@ impl Leading {
         batches: Vec<Bytes>,
     ) {
         let Some(out) = self.outbound.get_mut(&conn) else { return };
+        let read_bytes: usize = batches.iter().map(Bytes::len).sum();
+        core.streams.make_room(&mut core.outputs, conn, read_bytes);
         let stream = core.streams.get_mut(conn).expect("both sides of a stream are forgotten together");
         let (node, stats) = (out.peer.node, &mut core.counters);
         let Some(sub) = out.subs.get_mut(&handle) else { return };
         let Some(partition) = replicas.partitions.get(sub.slot) else { return };
+        if read_bytes > COPIED_BYTES_MAX as usize {
+            // The follower would close the stream, which other partitions share. The subscription gets no further turn.
+            sub.is_busy = true;
+            let (id, offset) = (partition.id, sub.next);
+            tracing::error!(
+                partition = %replicas.named(id), %offset, %node,
+                "a batch is too large to replicate; cancel the reassignment, or delete the records up to this batch and \
+                 reassign again"
+            );
+            return;
+        }
         let Some((parts, next)) = without_gaps(partition, sub.next, batches) else {
             let (id, offset) = (partition.id, sub.next);
             tracing::error!(partition = %replicas.named(id), %offset, "a read of the log returned invalid batches");
