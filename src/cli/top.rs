@@ -134,26 +134,35 @@ pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure
     let (overview, all): (Value, Value) = (admin.get("/api/overview")?, admin.get("/api/topics")?);
     // A node of an older release does not measure its files.
     let files: Value = admin.get("/api/files").unwrap_or_default();
-    let mut nodes = TextTable::figures(&["NODE", "LOGS", "JOURNALS", "METADATA", "OTHER", "FREE", "DISK"]);
+    let space: Value = admin.get("/cluster/space").unwrap_or_default();
+    let mut nodes = TextTable::figures(&[
+        "NODE", "LOGS", "DEAD", "JOURNALS", "METADATA", "RESERVE", "OTHER", "FREE", "DISK",
+    ]);
     let mut node_values = Vec::new();
     for node in items(&overview["nodes"]) {
         let (id, logs, figures) = (&node["id"], total(node, "size_bytes"), &node["figures"]);
         let (free, disk) = (&figures["disk_free_bytes"], &figures["disk_bytes"]);
         let [journals, metadata] =
             ["journal_bytes", "metadata_bytes"].map(|key| &files["nodes"][id.to_string()][key]);
+        let [dead, reserve] = ["dead_bytes", "reserve_bytes"].map(|key| &space["nodes"][id.to_string()][key]);
         let known: Option<u64> = [&logs, journals, metadata, free].into_iter().map(Value::as_u64).sum();
+        // For a node that does not report them, these stay part of OTHER.
+        let known = known.map(|sum| sum + dead.as_u64().unwrap_or(0) + reserve.as_u64().unwrap_or(0));
         let other = Value::from(disk.as_u64().zip(known).map(|(disk, known)| disk.saturating_sub(known)));
         nodes.row([
             cell(id),
             bytes(&logs),
+            bytes(dead),
             bytes(journals),
             bytes(metadata),
+            bytes(reserve),
             bytes(&other),
             bytes(free),
             bytes(disk),
         ]);
         node_values.push(json!({
             "node": id, "log_bytes": logs, "journal_bytes": journals, "metadata_bytes": metadata,
+            "dead_bytes": dead, "reserve_bytes": reserve,
             "other_bytes": other, "free_bytes": free, "disk_bytes": disk,
         }));
     }
@@ -165,6 +174,8 @@ pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure
         topic_values.push(json!({"name": name, "size_bytes": one, "disk_bytes": all}));
     }
     let mut text = [nodes.render(""), topics.render("")].join("\n");
+    text +=
+        "DEAD is deleted records in files that other partitions still use; RESERVE is kept for a full disk\n";
     text += "`storage.journal_bytes_max` limits JOURNALS; OTHER is the rest of what is used on the volume\n";
     for node in items(&overview["nodes"]).iter().filter(|node| node["figures"].is_null()) {
         text += &format!("node {} did not answer, so its replicas are not counted\n", cell(&node["id"]));

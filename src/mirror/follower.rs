@@ -227,6 +227,9 @@ impl<W: World> Follower<W> {
             PartitionError::BatchTooLarge => Trouble::Lasting(format!(
                 "{topic}/{index} has a batch that is too large for this cluster to replicate"
             )),
+            PartitionError::StorageFull => Trouble::Passing(format!(
+                "{topic}/{index} waits for disk space on node {node} or on a follower: see `highwater cluster disk`"
+            )),
             _ => Trouble::Passing(format!("the log of {topic}/{index} on node {node} is not ready: {error}")),
         }
     }

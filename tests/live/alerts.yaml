@@ -23,6 +23,7 @@ tests:
       - { series: 'highwater_set_aside_folders{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_disk_free_bytes{job="c",instance="n"}', values: 50x10 5x60 }
       - { series: 'highwater_disk_bytes{job="c",instance="n"}', values: 100x70 }
+      - { series: 'highwater_disk_below_floor{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_bucket_has_problem{job="c",instance="n"}', values: 0x10 1x60 }
       - { series: 'highwater_bucket_is_behind{job="c",instance="n"}', values: 0x70 }
       - { series: 'highwater_bucket_disk_full_in_seconds{job="c",instance="n"}', values: 90000x10 600x60 }
@@ -65,6 +66,7 @@ tests:
           - { labels: '{alertname="HighwaterElectionUnfinished"}', value: 1 }
           - { labels: '{alertname="HighwaterRecordsSetAside"}', value: 1 }
           - { labels: '{alertname="HighwaterDiskFilling"}', value: 1 }
+          - { labels: '{alertname="HighwaterProducersRefused"}', value: 1 }
           - { labels: '{alertname="HighwaterBucketFailing"}', value: 1 }
           - { labels: '{alertname="HighwaterBacklogFillsDisk"}', value: 1 }
           - { labels: '{alertname="HighwaterDiskOverloaded"}', value: 1 }

@@ -120,6 +120,13 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left."
           description: "`highwater cluster disk` shows the largest topics. A full disk refuses producers."
+      - alert: HighwaterProducersRefused
+        expr: highwater_disk_below_floor > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} refuses producers, because its free disk space is below the floor."
+          description: "Delete topics, shorten their retention or enlarge the disk. `highwater cluster disk` shows the largest topics."
       - alert: HighwaterBucketFailing
         expr: highwater_bucket_has_problem + highwater_bucket_is_behind > 0
         for: 5m

@@ -22,7 +22,9 @@ use crate::output::{count, file_error, refused, show, size};
 use crate::progress::{ProgressLine, step};
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_metadata::image::Incarnation;
-use highwater_node::runtime::data_dir::{DataDir, DataDirError, LOCK, OLDER_COPY, PARTITIONS, RESTORED};
+use highwater_node::runtime::data_dir::{
+    DataDir, DataDirError, EVACUATION_RESERVE, LOCK, OLDER_COPY, PARTITIONS, RESTORED,
+};
 use highwater_store::{self, FILE_NAME, StoreConfig, StoreError};
 
 const MANIFEST: &str = "manifest.json";
@@ -30,7 +32,7 @@ const DATA: &str = "data";
 const FORMAT: u32 = 1;
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
 /// Names that a backup skips. A directory that holds only these names counts as empty.
-const IGNORED: [&str; 2] = [LOCK, "lost+found"];
+const IGNORED: [&str; 3] = [LOCK, "lost+found", EVACUATION_RESERVE];
 /// Maximum folder depth, which guards against symbolic link loops.
 const DEPTH_MAX: usize = 8;
 const CHUNK_BYTES: usize = 1 << 20;

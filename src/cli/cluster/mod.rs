@@ -27,7 +27,7 @@ use crate::output::{count, pretty, print, printable};
 use crate::{AdminArgs, ClusterCommand, damage, set_aside};
 use highwater_base::error::Failure;
 use highwater_node::runtime::mismatches::Mismatch;
-use status::{ClusterStatus, Hosts};
+use status::{ClusterSpace, ClusterStatus, Hosts};
 
 impl ClusterCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
@@ -85,6 +85,10 @@ fn status(node: &mut dyn AdminApi, args: &AdminArgs, out: &mut dyn Write) -> Res
     if let Some(mismatches) = get_if_available::<Vec<Mismatch>>(node, "/cluster/mismatches") {
         text.extend(mismatches.iter().map(|mismatch| printable(&mismatch.summary()) + "\n"));
         value["mismatches"] = json!(mismatches);
+    }
+    if let Some(space) = get_if_available::<ClusterSpace>(node, "/cluster/space") {
+        text += &space.render();
+        value["space"] = json!(space);
     }
     if let Ok(Some(survey)) = damage::fetch_if_supported(node) {
         if !survey.replicas.is_empty() {

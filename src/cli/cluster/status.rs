@@ -1,11 +1,11 @@
 //! Formats a node's `GET /cluster` response as a table.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::output::{Align, TextTable, count, list, or_dash, printable};
+use crate::output::{Align, TextTable, count, list, or_dash, printable, size};
 use highwater_control::forming::OtherCluster;
 use highwater_control::membership::Obstacle;
 use highwater_control::outages::Outage;
@@ -69,6 +69,31 @@ struct RaftMemberRow {
 pub(super) struct Hosts {
     /// The voters of each host that has several, and without which the others have no majority.
     pub critical: Vec<Vec<u32>>,
+}
+
+/// The response to `GET /cluster/space`. Nodes of older releases are not in it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ClusterSpace {
+    nodes: BTreeMap<u32, NodeSpace>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct NodeSpace {
+    floor_bytes: u64,
+    is_below_floor: bool,
+}
+
+impl ClusterSpace {
+    pub(super) fn render(&self) -> String {
+        let below = self.nodes.iter().filter(|(_, space)| space.is_below_floor);
+        String::from_iter(below.map(|(id, space)| {
+            format!(
+                "node {id} refuses producers: its free disk space is below the floor of {}; delete topics, shorten \
+                 their retention or enlarge the disk (`highwater cluster disk` shows the largest)\n",
+                size(space.floor_bytes)
+            )
+        }))
+    }
 }
 
 impl ClusterStatus {

@@ -45,7 +45,14 @@ impl AdminApi for Script {
                 body: json!(self.damage),
             });
         }
-        if ["/cluster/moving", "/cluster/outages", "/cluster/balance", "/cluster/mismatches"].contains(&path)
+        if [
+            "/cluster/moving",
+            "/cluster/outages",
+            "/cluster/balance",
+            "/cluster/mismatches",
+            "/cluster/space",
+        ]
+        .contains(&path)
         {
             return Ok(AdminResponse { status: 404, body: Value::Null });
         }
@@ -102,6 +109,18 @@ fn the_status_names_a_host_or_a_rack_on_which_everything_depends() {
         "losing one host would stop everything: the voters 1,3 run on it\n\
          apart from that, no single node or rack would stop anything\n"
     );
+}
+
+#[test]
+fn the_status_names_the_nodes_below_their_floor() {
+    let node = |is_below: bool| json!({"floor_bytes": 20 << 20, "is_below_floor": is_below});
+    let space = json!({"nodes": {"1": node(false), "2": node(true)}, "missing": [3]});
+    let text = serde_json::from_value::<super::ClusterSpace>(space).unwrap().render();
+    assert!(
+        text.starts_with("node 2 refuses producers: its free disk space is below the floor of 20.0 MiB"),
+        "{text}"
+    );
+    assert_eq!(text.lines().count(), 1);
 }
 
 #[test]

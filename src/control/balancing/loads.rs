@@ -24,7 +24,7 @@ const SEGMENT_BYTES: u64 = 1 << 30;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LoadReport {
-    /// The size and the free bytes of the partitions' file system.
+    /// The size and the free bytes of the partitions' file system, without its floor. Dead bytes count as free.
     pub disk: Option<(u64, u64)>,
     /// Each partition that the node leads, with the size of its log and a counter of the bytes appended.
     pub led: Vec<(PartitionId, u64, u64)>,

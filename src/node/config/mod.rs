@@ -470,6 +470,8 @@ pub struct Storage {
     pub checkpoint_bytes: u64,
     /// Maximum size of the journal (the write-ahead log) in bytes. This is the total for all shards.
     pub journal_bytes_max: u64,
+    /// The free disk space below which producers are refused, in bytes, or `None` for what the node needs to free space.
+    pub free_bytes_min: Option<u64>,
     /// Maximum number of open partition files. This is the total for all shards.
     pub open_files_max: u32,
     /// Limit on compaction's reads and writes, in bytes per second. This is the total for all shards.
@@ -649,6 +651,7 @@ impl Default for Config {
                 compaction_bytes_per_second: 64 << 20,
                 burst_bytes: None,
                 disk_window_bytes: None,
+                free_bytes_min: None,
                 remote: Remote::default(),
             },
             kafka: Kafka {

@@ -29,7 +29,7 @@ use super::metadata_files::{self, MetadataFiles, MetadataRemedy};
 use super::owner::DataDirOwner;
 use super::reshard::{StoredHandoffNotes, reshard};
 use super::shard_count::{self, ProcessLimits};
-use super::shards::{entropy, shard_setups};
+use super::shards::{disk_space, entropy, shard_setups};
 use super::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
 use crate::config::{Config, CoreClaims, CorePlan, HostCpus, LoadedConfig, Memory, Mode, memory_limit};
 use crate::control::forming::{ClusterId, Founders, Member};
@@ -194,7 +194,8 @@ pub(crate) fn boot_extended(
     let reservations =
         Reservations::new(config.cores.reserved.clone(), shard_count).map_err(NodeError::Reserved)?;
     let data_dir = DataDir::hold(&config.storage.data_dir)?;
-    let reserve = reserve::Reserve::prepare(data_dir.path());
+    let space = disk_space(config, shard_count, &data_dir);
+    let reserve = reserve::Reserve::prepare(data_dir.path(), &space);
     let MetadataFiles {
         store: unstarted,
         raft: raft::RecoveredRaft { storage, mut image },
@@ -230,7 +231,7 @@ pub(crate) fn boot_extended(
         Mode::Standalone => None,
         Mode::Cluster => Some(PeersSetup::listen(config)?),
     };
-    let setups = shard_setups(config, plan, &data_dir, (&image, &arrivals), extensions)?;
+    let setups = shard_setups(config, plan, &data_dir, &space, (&image, &arrivals), extensions)?;
     let shards = start_with(&executors, io.backend(), setups)?.cancelled_on_drop();
     for (listener, tls) in certificates.take_updates() {
         for link in &shards.links {
@@ -255,6 +256,7 @@ pub(crate) fn boot_extended(
         rack_aware: config.cluster.placement.rack_aware,
         gates: gates.clone(),
         folder: data_dir.partitions(),
+        space: space.clone(),
         images: images.clone(),
         commands: commands.downgrade(),
     };
@@ -320,8 +322,15 @@ pub(crate) fn boot_extended(
         data_dir,
     };
     #[cfg(feature = "metrics")]
-    let local =
-        super::admin::LocalQueryHandler::new(config, io, &plan.shards, &gates, &commands, images.clone());
+    let local = super::admin::LocalQueryHandler::new(
+        config,
+        io,
+        &plan.shards,
+        &gates,
+        &commands,
+        images.clone(),
+        space,
+    );
     #[cfg(feature = "remote")]
     let local = {
         let start = |opened: super::bucket::OpenedBucket| {

@@ -20,6 +20,8 @@ pub const OLDER_COPY: &str = "older-copy";
 pub const RESTORED: &str = "restored";
 /// Name of the folder with the partitions' logs. It may be a disk of its own.
 pub const PARTITIONS: &str = "partitions";
+/// Name of the file that reserves the space for an evacuation. It lies in [`PARTITIONS`] if that is a disk of its own.
+pub const EVACUATION_RESERVE: &str = "reserve.evacuation";
 /// Name of the lock file. A process holds the data directory by locking this file.
 pub const LOCK: &str = "LOCK";
 

@@ -6,6 +6,10 @@
 //!
 //! A file system that copies on write needs room for every write, even to a preallocated database. There the reserve has
 //! several files: each start releases one, and so does a running node whose metadata log meets the full disk.
+//!
+//! One more file holds the room that the shards need to free space: see [`evacuation`].
+
+mod evacuation;
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -15,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::refusals::Feature;
 use highwater_shards::time::Instant;
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -23,10 +28,14 @@ use rustix::fs::{FallocateFlags, fallocate, statfs, statvfs, syncfs};
 use rustix::io::Errno;
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use self::evacuation::EvacuationReserve;
+
 /// The first is released last, and only by a start.
-const NAMES: [&str; 4] = ["reserve", "reserve.1", "reserve.2", "reserve.3"];
+pub(super) const NAMES: [&str; 4] = ["reserve", "reserve.1", "reserve.2", "reserve.3"];
 /// The size of each file. It far exceeds what the node writes to its databases at startup.
 const BYTES: u64 = 4 << 20;
+/// How much is written at a time where a file cannot be preallocated.
+const PIECE_BYTES: u64 = 1 << 20;
 /// The free space that a start needs to create a file.
 const START_FREE_BYTES_MIN: u64 = 4 * BYTES;
 /// The same for a running node, whose journals need the first space that returns.
@@ -49,25 +58,29 @@ pub(super) struct Reserve {
     files: Arc<ReserveFiles>,
     work: Option<JoinHandle<()>>,
     due: Instant,
+    evacuation: EvacuationReserve,
 }
 
 impl Reserve {
     /// Reserves disk space if enough is free. On a full disk, releases some so that the node can start.
-    pub fn prepare(data_dir: &Path) -> Self {
-        let files = ReserveFiles::new(data_dir, statfs(data_dir).map_or(0, |disk| disk.f_type as u32));
-        report(files.free_bytes().and_then(|free| files.on_start(free)));
-        Self { files: Arc::new(files), work: None, due: Instant::ZERO }
+    pub fn prepare(data_dir: &Path, space: &DiskSpace) -> Self {
+        let files = ReserveFiles::new(data_dir, file_system_of(data_dir));
+        report(free_bytes(data_dir).and_then(|free| files.on_start(free)));
+        let evacuation = EvacuationReserve::prepare(data_dir, space);
+        Self { files: Arc::new(files), work: None, due: Instant::ZERO, evacuation }
     }
 
     /// Releases a file while the metadata log has no room, and replaces missing ones once there is plenty.
     pub fn tend(&mut self, now: Instant, is_log_full: bool) {
+        self.evacuation.tend(now);
         if self.work.take_if(|work| work.is_finished()).is_some() {
             self.due = now + TEND_PAUSE;
         }
         let has_work = is_log_full || self.files.needs_refill.load(Ordering::Relaxed);
         if has_work && self.work.is_none() && now >= self.due {
             let files = Arc::clone(&self.files);
-            let work = move || report(files.free_bytes().and_then(|free| files.on_look(free, is_log_full)));
+            let work =
+                move || report(free_bytes(&files.folder).and_then(|free| files.on_look(free, is_log_full)));
             self.work = Some(spawn_blocking(work));
         }
     }
@@ -83,7 +96,6 @@ fn report(result: io::Result<()>) {
 struct ReserveFiles {
     folder: PathBuf,
     paths: Vec<PathBuf>,
-    release_wait_max: Duration,
     needs_refill: AtomicBool,
 }
 
@@ -92,14 +104,7 @@ impl ReserveFiles {
         let copies_on_write = matches!(file_system, ZFS | BTRFS | BCACHEFS);
         let names = &NAMES[..if copies_on_write { NAMES.len() } else { 1 }];
         let paths = names.iter().map(|name| folder.join(name)).collect();
-        let release_wait_max =
-            if matches!(file_system, ZFS | FUSE) { ZFS_RELEASE_WAIT_MAX } else { RELEASE_WAIT_MAX };
-        Self { folder: folder.into(), paths, release_wait_max, needs_refill: false.into() }
-    }
-
-    fn free_bytes(&self) -> io::Result<u64> {
-        let disk = statvfs(&self.folder)?;
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+        Self { folder: folder.into(), paths, needs_refill: false.into() }
     }
 
     fn on_start(&self, free: u64) -> io::Result<()> {
@@ -141,16 +146,7 @@ impl ReserveFiles {
     /// Removes the last of `paths` that exists, and waits for its space. Returns whether there was one.
     fn release(&self, paths: &[PathBuf]) -> io::Result<bool> {
         let Some(path) = paths.iter().rfind(|path| path.exists()) else { return Ok(false) };
-        let (folder, free_blocks) = (File::open(&self.folder)?, statvfs(&self.folder)?.f_bfree);
-        fs::remove_file(path)?;
-        // The space is free only once the removal is durable. For btrfs, the flush of a folder is not enough.
-        folder.sync_all()?;
-        let has_room = || statvfs(&self.folder).is_ok_and(|disk| disk.f_bfree > free_blocks);
-        if !has_room() {
-            highwater_base::info!("disk full: waiting for the file system to free reserved space");
-            syncfs(&folder)?;
-        }
-        if wait_until(self.release_wait_max, has_room) {
+        if remove_and_wait(&self.folder, path)? {
             highwater_base::warn!(
                 path = %path.display(),
                 "disk full: released space that was reserved; delete a topic or free some disk space"
@@ -166,6 +162,30 @@ impl ReserveFiles {
     }
 }
 
+fn file_system_of(folder: &Path) -> u32 {
+    statfs(folder).map_or(0, |disk| disk.f_type as u32)
+}
+
+fn free_bytes(folder: &Path) -> io::Result<u64> {
+    let disk = statvfs(folder)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Removes `file` from `folder`, and waits for its space. Returns whether more is free than before.
+fn remove_and_wait(folder: &Path, file: &Path) -> io::Result<bool> {
+    let (opened, free_blocks) = (File::open(folder)?, statvfs(folder)?.f_bfree);
+    fs::remove_file(file)?;
+    // The space is free only once the removal is durable. For btrfs, the flush of a folder is not enough.
+    opened.sync_all()?;
+    let has_room = || statvfs(folder).is_ok_and(|disk| disk.f_bfree > free_blocks);
+    if !has_room() {
+        highwater_base::info!("disk full: waiting for the file system to free reserved space");
+        syncfs(&opened)?;
+    }
+    let is_slow = matches!(file_system_of(folder), ZFS | FUSE);
+    Ok(wait_until(if is_slow { ZFS_RELEASE_WAIT_MAX } else { RELEASE_WAIT_MAX }, has_room))
+}
+
 #[expect(clippy::disallowed_methods, reason = "driver: waits for the file system, on no shard's thread")]
 fn wait_until(wait_max: Duration, is_done: impl Fn() -> bool) -> bool {
     for _ in 0..wait_max.as_millis() / RELEASE_POLL_INTERVAL.as_millis() {
@@ -179,28 +199,45 @@ fn wait_until(wait_max: Duration, is_done: impl Fn() -> bool) -> bool {
 
 /// Whether the file has blocks for its size. An earlier release may have left a sparse one.
 fn holds_space(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|file| has_blocks(&file))
+    fs::metadata(path).is_ok_and(|file| has_blocks(&file, BYTES))
 }
 
-fn has_blocks(file: &fs::Metadata) -> bool {
+fn has_blocks(file: &fs::Metadata, bytes: u64) -> bool {
     // The layout of a ZFS pool can make a file count for a little less than its size.
-    file.len() >= BYTES && file.blocks() * 512 >= BYTES / 4 * 3
+    file.len() >= bytes && file.blocks() * 512 >= bytes / 4 * 3
 }
 
 /// Gives the file its blocks.
-fn fill(mut file: File) -> io::Result<()> {
-    match fallocate(&file, FallocateFlags::from_bits_retain(Feature::Fallocate.spoiler()), 0, BYTES) {
-        Ok(()) if has_blocks(&file.metadata()?) => Ok(()),
-        // ZFS only checks the free space and sets the size. Zeros would not do either, where they are compressed or
-        // deduplicated.
-        Ok(()) | Err(Errno::OPNOTSUPP) => {
-            let mut noise = vec![0; BYTES as usize];
-            Xoshiro256PlusPlus::from_seed(crate::entropy::entropy()?).fill_bytes(&mut noise);
-            file.write_all(&noise)?;
-            file.sync_all()
-        }
+fn fill(file: File) -> io::Result<()> {
+    if !preallocate(&file, BYTES)? {
+        write_noise(file, BYTES, || true)?;
+    }
+    Ok(())
+}
+
+/// Returns false if the file system gives no blocks in advance. ZFS only checks the free space and sets the size.
+fn preallocate(file: &File, bytes: u64) -> io::Result<bool> {
+    match fallocate(file, FallocateFlags::from_bits_retain(Feature::Fallocate.spoiler()), 0, bytes) {
+        Ok(()) => Ok(has_blocks(&file.metadata()?, bytes)),
+        Err(Errno::OPNOTSUPP) => Ok(false),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Writes random bytes, because zeros may be compressed or deduplicated. Asks `may_go_on` before each piece, and returns
+/// whether all were written.
+fn write_noise(mut file: File, bytes: u64, may_go_on: impl Fn() -> bool) -> io::Result<bool> {
+    let mut random = Xoshiro256PlusPlus::from_seed(crate::entropy::entropy()?);
+    let mut piece = vec![0; PIECE_BYTES as usize];
+    for position in (0..bytes).step_by(piece.len()) {
+        if !may_go_on() {
+            return Ok(false);
+        }
+        random.fill_bytes(&mut piece);
+        file.write_all(&piece[..PIECE_BYTES.min(bytes - position) as usize])?;
+    }
+    file.sync_all()?;
+    Ok(true)
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::NodeError;
 use super::data_dir::DataDir;
-use super::shards::{check_exit, entropy, shard_setups};
+use super::shards::{check_exit, disk_space, entropy, shard_setups};
 use crate::config::{Config, CorePlan};
 use crate::control::{Input, KeepId, ShardLoad};
 use crate::handle::block_on;
@@ -134,7 +134,8 @@ pub(super) fn flush_journals(
 ) -> Result<(Vec<LogState>, DamageByPartition), NodeError> {
     let plan =
         CorePlan { control: None, shards: vec![None; usize::from(shards)], pinned: false, because: "" };
-    let mut setups = shard_setups(config, &plan, data_dir, homes, &Default::default())?;
+    let space = disk_space(config, shards, data_dir);
+    let mut setups = shard_setups(config, &plan, data_dir, &space, homes, &Default::default())?;
     setups.iter_mut().for_each(|setup| setup.listen.clear());
     stop_in_order(start(setups)?)?;
     collect(data_dir, shards)

@@ -9,6 +9,7 @@ use highwater_shards::handoff::{HandoffNote, ShardPlacements};
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::log::storage::claims::check_homes;
+use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::log::storage::{OwnedPartitions, StorageConfig};
 use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
@@ -35,10 +36,18 @@ const HISTORIES: Histories<Arc<Image>> = Histories {
     changed: |old, new| new.histories_changed_since(old),
 };
 
+/// Creates the account of disk space that a node shares with its `shards` shards.
+pub(super) fn disk_space(config: &Config, shards: u16, data_dir: &DataDir) -> DiskSpace {
+    let disk_bytes = data_dir.disk_bytes();
+    let fitted = config.storage.fitted(shards.into(), disk_bytes);
+    DiskSpace::new(shards, fitted.journal_file_bytes, disk_bytes, config.storage.free_bytes_min)
+}
+
 pub(super) fn shard_setups(
     config: &Config,
     plan: &CorePlan,
     data_dir: &DataDir,
+    space: &DiskSpace,
     (image, arrivals): (&Image, &[(PartitionId, HandoffNote)]),
     extensions: &ShardExtensions,
 ) -> Result<Vec<ShardSetup<Shard<Fronts>>>, NodeError> {
@@ -49,9 +58,11 @@ pub(super) fn shard_setups(
     let fitted = config.storage.fitted(count, data_dir.disk_bytes());
     let (file, most) = (fitted.journal_file_bytes, fitted.journal_bytes_max_of_shard(count));
     highwater_base::info!(
-        "disk: besides the topics' records, the write-ahead log takes {} MiB now, and up to {} MiB under load",
+        "disk: besides the topics' records, the write-ahead log takes {} MiB now, and up to {} MiB under load; \
+         producers are refused when less than {} MiB are free",
         (2 * file * count as u64) >> 20,
-        (most * count as u64) >> 20
+        (most * count as u64) >> 20,
+        space.floor_bytes() >> 20
     );
     let stored =
         ShardPlacements::new(image.local_shards().collect_tree(), arrivals.iter().cloned().collect_tree());
@@ -122,7 +133,7 @@ pub(super) fn shard_setups(
         };
         let (front, own, homes, budgets) =
             (front.clone(), extensions.protocols.clone(), Arc::clone(&homes), budgets.clone());
-        let host = extensions.host.clone();
+        let (host, space) = (extensions.host.clone(), space.clone());
         let mut listen = listeners::of_shard(config, number);
         let for_kafka = u8::try_from(listen.len()).expect("the keys allow few listeners");
         listen.extend(own.iter().filter_map(|protocol| protocol.address).map(Listen::Shared));
@@ -142,6 +153,7 @@ pub(super) fn shard_setups(
                 let host = host.map(|make| Box::new(make(shard)) as BoxedHost<Fronts>);
                 let shard = Shard::new(shard_config, fronts).with_host(host).with_histories(HISTORIES);
                 if count > 1 { shard.with_budgets(&budgets) } else { shard }
+                    .with_space(&space)
                     .with_homes(homes)
                     .with_moves(moves_partitions, moves_clients)
                     .with_copies(|view, partition| view.mirrors.role(partition))

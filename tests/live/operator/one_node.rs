@@ -52,6 +52,7 @@ fn the_disk_of_a_node_without_records_is_accounted_for() {
             .filter(|node| node["journal_bytes"].as_u64() >= Some(1 << 20))
     });
     assert!(node["metadata_bytes"].as_u64() > Some(0) && node["other_bytes"].is_u64(), "{node}");
+    assert!(node["dead_bytes"] == 0 && node["reserve_bytes"].is_u64(), "{node}");
 }
 
 #[test]

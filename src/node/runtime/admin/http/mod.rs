@@ -202,6 +202,7 @@ async fn answer(
             | "/cluster/cores"
             | "/cluster/services"
             | "/cluster/hosts"
+            | "/cluster/space"
     ) || balance::is_route(path)
         || (cfg!(feature = "mirror") && path == "/cluster/mirrors")
     {
@@ -222,6 +223,9 @@ async fn answer(
         }
         if path == "/cluster/hosts" {
             return operations::respond(page.hosts_json().await.ok_or_else(operations::stopping));
+        }
+        if path == "/cluster/space" {
+            return operations::respond(Ok(page.space_json().await));
         }
         if path == "/cluster/services" {
             return typed(StatusCode::OK, "application/json", page.services(String::new()).await);
@@ -257,6 +261,7 @@ async fn answer(
             StatusCode::OK,
             "text/plain; version=0.0.4; charset=utf-8",
             page.local.disk().await.map(metrics::disk).unwrap_or_default()
+                + &metrics::space(&page.local.space().await)
                 + &page
                     .local
                     .set_aside

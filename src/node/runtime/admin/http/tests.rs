@@ -25,6 +25,7 @@ async fn listen(snapshot: Option<Snapshot>) -> SocketAddr {
             &[],
             &commands,
             images,
+            highwater_shards::log::storage::space::DiskSpace::new(1, 1 << 20, None, None),
         ),
     );
     tokio::spawn(serve(listener, commands, page, guard));

@@ -24,6 +24,7 @@ use hdrhistogram::{Counter, Histogram};
 use highwater_shards::ids::ShardId;
 use highwater_shards::stats::{Latencies, PARTITIONS_MAX, PartitionStats, RequestStats, ShardStats};
 
+use super::page::SpaceFigures;
 use crate::control::ControlStats;
 use crate::metadata::image::Image;
 use crate::raft::{RaftStats, Status};
@@ -389,6 +390,25 @@ pub(super) fn disk(space: (u64, u64)) -> String {
     ];
     let mut out = Exposition::default();
     out.write_unlabelled(&DISK, &space);
+    out.text
+}
+
+pub(super) fn space(figures: &SpaceFigures) -> String {
+    const SPACE: [Family<SpaceFigures>; 3] = [
+        gauge(
+            "disk_below_floor",
+            "1 while the node has too little free disk space, and refuses producers.",
+            |s| u64::from(s.is_below_floor),
+        ),
+        gauge("disk_dead_bytes", "Bytes of shared files that no log of the node uses any more.", |s| {
+            s.dead_bytes
+        }),
+        gauge("disk_floor_bytes", "The free disk space below which the node refuses producers.", |s| {
+            s.floor_bytes
+        }),
+    ];
+    let mut out = Exposition::default();
+    out.write_unlabelled(&SPACE, figures);
     out.text
 }
 

@@ -473,6 +473,7 @@ fn the_manual_lists_every_metric() {
     let unserved = highwater_queues::wire::QueueReply::Unserved(String::new());
     let text = render_now(&snapshot)
         + &disk((2, 1))
+        + &space(&SpaceFigures::default())
         + &set_aside(0)
         + &io_backend(&Default::default())
         + &queues::render(&[(Default::default(), unserved.into_status().unwrap())], 0);

@@ -1,12 +1,15 @@
-//! Measures the disk space that the journals and the metadata of each node take.
+//! Measures the disk space that each node takes beside its logs.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use highwater_shards::log::storage::space::DiskSpace;
 use serde_json::json;
 
 use super::AdminPage;
-use super::query::{FileFigures, PageQuery};
+use super::query::{FileFigures, PageQuery, SpaceFigures};
+use crate::runtime::data_dir::{self, EVACUATION_RESERVE, PARTITIONS};
+use crate::runtime::reserve;
 
 impl AdminPage {
     /// Returns the [`FileFigures`] by node as JSON.
@@ -14,6 +17,27 @@ impl AdminPage {
         let (nodes, missing) =
             self.ask_all(&self.local.image(), PageQuery::Files).await.decode::<FileFigures>();
         json!({ "nodes": nodes, "missing": missing }).to_string()
+    }
+
+    /// Returns the answer to `/cluster/space`: the [`SpaceFigures`] by node.
+    pub async fn space_json(&self) -> String {
+        let (nodes, missing) =
+            self.ask_all(&self.local.image(), PageQuery::Space).await.decode::<SpaceFigures>();
+        json!({ "nodes": nodes, "missing": missing }).to_string()
+    }
+}
+
+/// Compares the free space of the data directory `root` with the floor, as the shards do. It blocks.
+pub(super) fn measure_space(root: &Path, space: &DiskSpace) -> SpaceFigures {
+    let folders = [root.to_owned(), root.join(PARTITIONS)];
+    let free_bytes = folders.iter().filter_map(|folder| data_dir::space(folder)).map(|(_, free)| free).min();
+    let for_starts = reserve::NAMES.iter().map(|name| root.join(name));
+    let for_evacuation = folders.iter().map(|folder| folder.join(EVACUATION_RESERVE));
+    SpaceFigures {
+        dead_bytes: space.dead_bytes(),
+        reserve_bytes: for_starts.chain(for_evacuation).map(|file| allocated(&file)).sum(),
+        floor_bytes: space.floor_bytes(),
+        is_below_floor: free_bytes.is_some_and(|free| space.is_below_floor(free)),
     }
 }
 

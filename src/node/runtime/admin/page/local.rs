@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
+use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Gate;
 use highwater_shards::repair::ShardCommand;
@@ -13,7 +14,8 @@ use highwater_shards::sort;
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 
 use super::query::{
-    Excerpt, ExcerptPosition, GroupFigures, NodeFigures, PageQuery, RepairCommand, SCHEMA, TopicFigures,
+    Excerpt, ExcerptPosition, GroupFigures, NodeFigures, PageQuery, RepairCommand, SCHEMA, SpaceFigures,
+    TopicFigures,
 };
 use super::sampler::{NodeSample, Sampler};
 use super::set_aside::SetAsideFolders;
@@ -51,6 +53,7 @@ pub struct LocalQueryHandler {
     pub(super) own: (NodeId, u16),
     pub(super) reservations: Reservations,
     data_dir: PathBuf,
+    space: DiskSpace,
     pub set_aside: SetAsideFolders,
     pub(super) gates: Vec<Gate>,
     /// Sends commands to the control core. It is weak, because a strong sender would keep the node running after all
@@ -77,6 +80,7 @@ impl LocalQueryHandler {
         gates: &[Gate],
         commands: &mpsc::Sender<Command>,
         images: watch::Receiver<Arc<Image>>,
+        space: DiskSpace,
     ) -> Self {
         let cpus = cores.iter().map(|core| core.map(|core| core.0));
         let data_dir = &config.storage.data_dir;
@@ -89,6 +93,7 @@ impl LocalQueryHandler {
             reservations: Reservations::new(config.cores.reserved.clone(), shards)
                 .expect("the start has checked them"),
             data_dir: std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
+            space,
             set_aside: SetAsideFolders::new(data_dir),
             gates: gates.to_vec(),
             commands: commands.downgrade(),
@@ -152,6 +157,7 @@ impl LocalQueryHandler {
             PageQuery::Repair(action) => return Ok(seal(SCHEMA, &self.repair(action).await)),
             PageQuery::Io => return Ok(seal(SCHEMA, &self.io)),
             PageQuery::BootId => return Ok(seal(SCHEMA, &self.boot_id)),
+            PageQuery::Space => return Ok(seal(SCHEMA, &self.space().await)),
             PageQuery::Placed => return Ok(seal(SCHEMA, &self.placed().await)),
             PageQuery::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
             PageQuery::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
@@ -196,6 +202,7 @@ impl LocalQueryHandler {
             PageQuery::Repair(_)
             | PageQuery::Io
             | PageQuery::BootId
+            | PageQuery::Space
             | PageQuery::Placed
             | PageQuery::Move(_)
             | PageQuery::Handoffs
@@ -252,6 +259,11 @@ impl LocalQueryHandler {
         let folders = [self.data_dir.join(PARTITIONS), self.data_dir.clone()];
         let free_permille = |&(bytes, free): &(u64, u64)| u128::from(free) * 1000 / u128::from(bytes.max(1));
         off_core(move || folders.iter().filter_map(|folder| space(folder)).min_by_key(free_permille)).await
+    }
+
+    pub async fn space(&self) -> SpaceFigures {
+        let (data_dir, shared) = (self.data_dir.clone(), self.space.clone());
+        off_core(move || files::measure_space(&data_dir, &shared)).await
     }
 
     async fn node(&self, sample: &NodeSample) -> NodeFigures {

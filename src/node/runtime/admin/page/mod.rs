@@ -43,7 +43,7 @@ use tokio::time::Instant;
 pub(super) use self::cores::DetailScope;
 use self::handoffs::MOVE_TIME_MAX;
 pub(in crate::runtime) use self::local::LocalQueryHandler;
-pub(super) use self::query::{ExcerptPosition, RepairCommand};
+pub(super) use self::query::{ExcerptPosition, RepairCommand, SpaceFigures};
 use self::query::{PageQuery, ReplicaFigures, SCHEMA};
 use crate::config::{AdminMessages, Config};
 use crate::metadata::collect::Collect as _;
@@ -197,6 +197,7 @@ fn time_max(query: &PageQuery) -> Duration {
         | PageQuery::Io
         | PageQuery::BootId
         | PageQuery::Mirrors
+        | PageQuery::Space
         | PageQuery::Damage
         | PageQuery::SetAside { is_for_page: true } => OVERVIEW_TIME_MAX,
         PageQuery::Move(_) => MOVE_TIME_MAX,

@@ -7,6 +7,7 @@ use highwater_shards::ids::NodeId;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::problems::floor::floor_problem;
 use super::problems::io_backend::fallback_problem;
 use super::problems::other_cluster::other_cluster_problem;
 use super::problems::{AddressFlags, ClusterProblem, DiagnosisInput, NodeCondition, NodeRow};
@@ -36,11 +37,12 @@ impl AdminPage {
         let other_clusters = self.local.command(|reply| Command::OtherClusters { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
         let queries = snapshot.image.nodes.keys().map(|node| (*node, PageQuery::Node)).collect();
-        let (answers, damage, set_aside, io, bucket, mirrors, hosts) = tokio::join!(
+        let (answers, damage, set_aside, io, space, bucket, mirrors, hosts) = tokio::join!(
             self.ask(queries),
             self.ask_all(&snapshot.image, PageQuery::Damage),
             self.set_aside(&snapshot.image, true),
             self.ask_all(&snapshot.image, PageQuery::Io),
+            self.ask_all(&snapshot.image, PageQuery::Space),
             self.bucket_problem(&snapshot.image),
             self.mirror_overview(),
             self.critical_hosts(&snapshot)
@@ -48,11 +50,12 @@ impl AdminPage {
         let (this, addresses) = (self.node, self.addresses.clone());
         let json = off_core(move || {
             let survey = damage.survey(&snapshot.image, set_aside);
+            let floor = floor_problem(&space.decode().0, &addresses);
             render(
                 this,
                 &snapshot,
                 &answers,
-                (&survey, bucket, fallback_problem(&io.decode().0)),
+                (&survey, [bucket, floor], fallback_problem(&io.decode().0)),
                 (&other_clusters, &hosts, mirrors),
                 &addresses,
                 is_brief,
@@ -98,7 +101,7 @@ fn render(
     this: NodeId,
     snapshot: &Snapshot,
     answers: &NodeAnswers,
-    (survey, bucket, fallback): (&DamageSurvey, Option<ClusterProblem>, Option<ClusterProblem>),
+    (survey, of_storage, fallback): (&DamageSurvey, [Option<ClusterProblem>; 2], Option<ClusterProblem>),
     (other_clusters, critical_hosts, mirrors): (&[OtherCluster], &[Vec<NodeId>], MirrorOverview),
     addresses: &AddressFlags,
     is_brief: bool,
@@ -113,7 +116,7 @@ fn render(
         survey,
         addresses,
     };
-    let (health, mut problems) = facts.diagnose(bucket.into_iter().chain(mirrors.problems));
+    let (health, mut problems) = facts.diagnose(of_storage.into_iter().flatten().chain(mirrors.problems));
     problems.splice(..0, other_clusters.iter().map(other_cluster_problem));
     let voters = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect_tree();
     let outages = outages(image, &voters);

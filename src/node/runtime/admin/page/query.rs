@@ -62,6 +62,8 @@ pub enum PageQuery {
     BootId,
     /// Requests the node's part in the mirrors.
     Mirrors,
+    /// Requests the node's [`SpaceFigures`].
+    Space,
 }
 
 /// The longest of a shard's recent stalls.
@@ -100,6 +102,17 @@ pub enum RepairCommand {
 pub struct FileFigures {
     pub journal_bytes: u64,
     pub metadata_bytes: u64,
+}
+
+/// The disk space that a node is about to free or keeps free.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct SpaceFigures {
+    /// The bytes of shared files that no log uses any more.
+    pub dead_bytes: u64,
+    /// The bytes that the reserve files take now.
+    pub reserve_bytes: u64,
+    pub floor_bytes: u64,
+    pub is_below_floor: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -111,6 +111,7 @@ impl Node {
                 rack_aware: true,
                 gates: Vec::new(),
                 folder: root.join("partitions"),
+                space: highwater_shards::log::storage::space::DiskSpace::new(1, 1 << 20, None, None),
                 images: tokio::sync::watch::channel(Arc::default()).1,
                 commands: tokio::sync::mpsc::channel(1).0.downgrade(),
             },

@@ -3,6 +3,7 @@
 #[cfg(feature = "remote")]
 pub mod bucket;
 mod damage;
+pub mod floor;
 pub mod io_backend;
 #[cfg(feature = "mirror")]
 pub mod mirrors;

@@ -1,0 +1,185 @@
+//! The file that reserves the room for one evacuation, so that deleting frees space even on a disk that another program
+//! has filled.
+//!
+//! The file is released when a shard asks for it, and made again as soon as there is room. While it is missing, the
+//! shards leave that room free. The control core looks at their request in each turn, and has no timer for it.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use highwater_shards::log::storage::space::DiskSpace;
+use highwater_shards::time::Instant;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::{TEND_PAUSE, free_bytes, has_blocks, preallocate, remove_and_wait, write_noise};
+use crate::runtime::data_dir::{EVACUATION_RESERVE, PARTITIONS};
+
+/// A quota can refuse the file for good while space seems to be free. Each refusal is logged.
+const ERROR_PAUSE: Duration = Duration::from_secs(60);
+
+/// The control core owns it, and leaves the file to other threads.
+pub(super) struct EvacuationReserve {
+    file: Arc<EvacuationFile>,
+    work: Option<JoinHandle<()>>,
+    due: Instant,
+}
+
+impl EvacuationReserve {
+    /// Makes the file if there is room and that takes no writing.
+    pub fn prepare(data_dir: &Path, space: &DiskSpace) -> Self {
+        let file = EvacuationFile::find(data_dir, space);
+        file.report(file.refill(false));
+        Self { file: Arc::new(file), work: None, due: Instant::ZERO }
+    }
+
+    pub fn tend(&mut self, now: Instant) {
+        if self.work.take_if(|work| work.is_finished()).is_some() {
+            self.due =
+                now + if self.file.has_failed.load(Ordering::Relaxed) { ERROR_PAUSE } else { TEND_PAUSE };
+        }
+        if self.work.is_some() || now < self.due {
+            return;
+        }
+        let is_held = self.file.is_held.load(Ordering::Relaxed);
+        let has_work = is_held == self.file.space.wants_reserve();
+        if has_work {
+            let file = Arc::clone(&self.file);
+            let work = move || file.report(if is_held { file.release() } else { file.refill(true) });
+            self.work = Some(spawn_blocking(work));
+        }
+    }
+}
+
+impl Drop for EvacuationReserve {
+    fn drop(&mut self) {
+        self.file.is_stopping.store(true, Ordering::Relaxed);
+    }
+}
+
+struct EvacuationFile {
+    folder: PathBuf,
+    path: PathBuf,
+    space: DiskSpace,
+    is_held: AtomicBool,
+    has_failed: AtomicBool,
+    /// Ends the writing of the file, for which a stop would otherwise wait.
+    is_stopping: AtomicBool,
+}
+
+impl EvacuationFile {
+    /// Takes over the file of an earlier run. One that is unfinished, has another size or is on the wrong disk is removed.
+    fn find(data_dir: &Path, space: &DiskSpace) -> Self {
+        let (mut folder, mut other) = (data_dir.to_owned(), data_dir.join(PARTITIONS));
+        let device = |folder: &Path| fs::metadata(folder).ok().map(|found| found.dev());
+        // An evacuation writes its copies beside the segments.
+        if device(&other).is_some_and(|second| Some(second) != device(&folder)) {
+            std::mem::swap(&mut folder, &mut other);
+        }
+        let (path, bytes) = (folder.join(EVACUATION_RESERVE), space.reserve_bytes());
+        let is_held = fs::metadata(&path).is_ok_and(|file| file.len() == bytes && has_blocks(&file, bytes));
+        space.set_reserve_held(is_held);
+        // These files are usually missing.
+        let _ = fs::remove_file(other.join(EVACUATION_RESERVE));
+        if !is_held {
+            let _ = fs::remove_file(&path);
+        }
+        Self {
+            folder,
+            path,
+            space: space.clone(),
+            is_held: is_held.into(),
+            has_failed: false.into(),
+            is_stopping: false.into(),
+        }
+    }
+
+    fn set_held(&self, is_held: bool) {
+        self.space.set_reserve_held(is_held);
+        self.is_held.store(is_held, Ordering::Relaxed);
+    }
+
+    fn release(&self) -> io::Result<()> {
+        // The shards learn it first, so that no other work takes the room.
+        self.set_held(false);
+        if self.path.exists() {
+            remove_and_wait(&self.folder, &self.path)?;
+            highwater_base::info!(
+                "disk full: released the reserve, to copy live records out of files with deleted ones"
+            );
+        }
+        Ok(())
+    }
+
+    /// Makes the file if it is missing and there is room. Without `may_write`, it only tries to preallocate it.
+    fn refill(&self, may_write: bool) -> io::Result<()> {
+        if self.is_held.load(Ordering::Relaxed) || !self.space.may_refill_reserve(free_bytes(&self.folder)?) {
+            return Ok(());
+        }
+        let (file, bytes) = (File::create(&self.path)?, self.space.reserve_bytes());
+        let may_go_on = || !self.is_stopping.load(Ordering::Relaxed) && !self.space.wants_reserve();
+        let is_whole = match preallocate(&file, bytes) {
+            Ok(false) if may_write => write_noise(file, bytes, may_go_on),
+            result => result,
+        };
+        if matches!(is_whole, Ok(true)) {
+            self.set_held(true);
+        } else if !self.is_stopping.load(Ordering::Relaxed) {
+            // After a stop the directory may belong to the next process, which removes the file itself.
+            fs::remove_file(&self.path)?;
+        }
+        is_whole.map(drop)
+    }
+
+    fn report(&self, result: io::Result<()>) {
+        self.has_failed.store(result.is_err(), Ordering::Relaxed);
+        if let Err(error) = result {
+            let path = self.path.display();
+            highwater_base::warn!(%error, %path, "cannot make or release the reserve for freeing space on a full disk");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn folder(name: &str) -> PathBuf {
+        let dir = std::env::temp_dir().join(format!("highwater-evacuation-{name}-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        dir
+    }
+
+    #[test]
+    fn the_file_is_made_kept_by_a_start_released_and_made_again() {
+        let (dir, space) = (folder("cycle"), DiskSpace::new(1, 1 << 20, None, None));
+        let len = || fs::metadata(dir.join(EVACUATION_RESERVE)).ok().map(|file| file.len());
+        // A start finds the part that a stop has left.
+        fs::write(dir.join(EVACUATION_RESERVE), "part").unwrap();
+        for _ in 0..2 {
+            let file = EvacuationFile::find(&dir, &space);
+            assert_eq!((len(), file.is_held.load(Ordering::Relaxed)), (None, false));
+            file.refill(true).unwrap();
+            let file = EvacuationFile::find(&dir, &space);
+            assert_eq!((len(), file.is_held.load(Ordering::Relaxed)), (Some(space.reserve_bytes()), true));
+            file.release().unwrap();
+            assert_eq!(len(), None);
+        }
+        fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn writing_ends_at_the_size_or_when_it_is_called_off() {
+        let dir = folder("noise");
+        let (path, bytes) = (dir.join(EVACUATION_RESERVE), (1 << 20) + 5);
+        for (may_go_on, len) in [(true, bytes), (false, 0)] {
+            assert_eq!(write_noise(File::create(&path).unwrap(), bytes, || may_go_on).unwrap(), may_go_on);
+            assert_eq!(fs::metadata(&path).unwrap().len(), len);
+        }
+        fs::remove_dir_all(&dir).unwrap();
+    }
+}
