@@ -380,6 +380,7 @@ impl RunTrace {
                 self.partition(*partition);
             }
             DiskOp::ListFolders { op } => self.word("disk list folders", &[op.0]),
+            DiskOp::MeasureSpace { op } => self.word("disk measure space", &[op.0]),
             DiskOp::CountLinks { op, segment } => self.word("disk count links", &[op.0, segment.base.0]),
         }
     }
@@ -455,6 +456,10 @@ impl RunTrace {
             }
             DiskEvent::LinksCounted { op, result } => {
                 self.word("disk links counted", &[op.0, result.map_or(0, |(links, _)| links)]);
+                result.as_ref().err()
+            }
+            DiskEvent::SpaceMeasured { op, result } => {
+                self.word("disk space measured", &[op.0, result.unwrap_or(0)]);
                 result.as_ref().err()
             }
             DiskEvent::FoldersListed { op, result } => {

@@ -163,6 +163,7 @@ enum SimDiskOp {
         partition: PartitionId,
     },
     ListFolders,
+    MeasureSpace,
 }
 
 #[derive(Debug)]
@@ -250,6 +251,7 @@ impl SimDisk {
             | DiskOp::Load { op, .. }
             | DiskOp::ListFolder { op, .. }
             | DiskOp::CountLinks { op, .. }
+            | DiskOp::MeasureSpace { op }
             | DiskOp::ListFolders { op } => (*op, read.clone()),
             DiskOp::Prepare { op, .. } => (*op, self.config.prepare.clone()),
         };
@@ -346,6 +348,7 @@ impl SimDisk {
             DiskOp::ListFolder { partition, .. } => SimDiskOp::ListFolder { partition },
             DiskOp::ListFolders { .. } => SimDiskOp::ListFolders,
             DiskOp::CountLinks { segment, .. } => SimDiskOp::CountLinks(segment),
+            DiskOp::MeasureSpace { .. } => SimDiskOp::MeasureSpace,
         };
         self.in_flight.insert(no, flying);
         let factor = self.faults.slow.max(1);
@@ -605,6 +608,7 @@ impl SimDisk {
                 let result = self.read_works().map(|()| self.folders.partitions());
                 DiskEvent::FoldersListed { op, result }
             }
+            SimDiskOp::MeasureSpace => DiskEvent::SpaceMeasured { op, result: Ok(u64::MAX) },
         }
     }
 
