@@ -144,6 +144,7 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
         ("mirror", 15),
         ("metadata", 12),
         ("producers", 20),
+        ("space", 12),
     ] {
         let first = Scenario::named(name).unwrap().first;
         let job = |seed| RunParams { node: NodeKind::Cluster, ..RunParams::of_seed(seed) };

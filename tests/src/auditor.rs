@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use highwater_shards::ids::{Offset, PartitionId};
-use highwater_shards::mail::{Acks, Locate};
+use highwater_shards::mail::{Acks, Locate, PartitionError};
 
 use crate::checkers::{CheckResult, broken, liveness};
 use crate::client::{ClientContext, ClientStep, OpenCall};
@@ -129,6 +129,10 @@ impl Auditor {
                         self.stage = AuditStage::Append;
                     }
                 }
+            }
+            // Retention goes on during the audit.
+            (AuditStage::Read { at, .. }, WireAnswer::Read(Err(PartitionError::OffsetOutOfRange))) => {
+                *at = context.judge.deleted(partition).max(*at);
             }
             (_, WireAnswer::Appended(Err(_)) | WireAnswer::Located(Err(_)) | WireAnswer::Read(Err(_))) => {}
             (stage, said) => return Err(broken("wire", format!("at {stage:?} the auditor heard {said:?}"))),

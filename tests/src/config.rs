@@ -132,6 +132,8 @@ pub struct Config {
     pub balancing: Option<crate::cluster::balancing::BalancingScenario>,
     /// The nodes' files and what their operator does, in a cluster as users have it.
     pub users: Option<crate::cluster::users::UsersScenario>,
+    /// The size of the disks and what fills them. Without it, disks have no size.
+    pub space: Option<crate::cluster::space::SpaceScenario>,
 }
 
 /// The two kinds of damage that a cluster promises to repair.
@@ -239,6 +241,7 @@ impl Config {
             outdated: None,
             balancing: None,
             users: None,
+            space: None,
         }
     }
 

@@ -261,6 +261,10 @@ impl Front for SimFront {
         self.kafka.as_ref().is_none_or(|kafka| kafka.is_ready(&view.image))
     }
 
+    fn topic_name(view: &Self::View, topic: TopicId) -> Option<&str> {
+        view.image.topic_by_id(topic).map(|topic| &*topic.name)
+    }
+
     fn local_shard(view: &Arc<SimView>, partition: PartitionId) -> Option<ShardId> {
         view.partitions.get(&partition).map(|p| p.0).or_else(|| view.image.local_shard(partition))
     }

@@ -17,8 +17,9 @@ use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Acks, PartitionError};
 use highwater_shards::time::Instant;
 
-use crate::checkers::{CheckResult, broken, content};
+use crate::checkers::{self, CheckResult, broken, content};
 use crate::client::{ClientContext, ClientStep, OpenCall};
+use crate::cluster::space::{self, INTERNAL, INTERNAL_EVERY};
 use crate::config::Config;
 use crate::records::{self, Uid};
 use crate::rng::Rng;
@@ -52,6 +53,11 @@ pub struct SimProducer {
     /// Whether it raises its epoch as soon as all its requests are answered.
     is_draining: bool,
     tracks: BTreeMap<PartitionId, SequenceTracker>,
+    backoff: Duration,
+    /// When the next batch for [`INTERNAL`] is due.
+    internal_at: Instant,
+    /// How often in a row [`INTERNAL`] had no space.
+    internal_refusals: u32,
     /// Number of batches that were acknowledged.
     pub acked: u64,
     /// Number of append requests that were answered with an error.
@@ -74,6 +80,9 @@ impl SimProducer {
             asked: false,
             is_draining: false,
             tracks: BTreeMap::new(),
+            backoff: if config.space.is_some() { space::BACKOFF } else { BACKOFF },
+            internal_at: Instant::ZERO,
+            internal_refusals: 0,
             acked: 0,
             refused: 0,
             unanswered: Vec::new(),
@@ -112,7 +121,7 @@ impl SimProducer {
             WireCall::Append { partition, .. } => {
                 let Some(track) = self.tracks.get_mut(partition) else { return };
                 if let Some(at) = track.place(uids[0]) {
-                    track.failed(at, now + BACKOFF);
+                    track.failed(at, now + self.backoff);
                 }
             }
             _ => {}
@@ -135,7 +144,7 @@ impl SimProducer {
         if let Some(call) = self.again(context, rng) {
             return call;
         }
-        if self.budget == 0 || rng.chance(300) {
+        if self.budget == 0 || self.is_ahead(context) || rng.chance(300) {
             return ClientStep::Rest(pause);
         }
         if self.burst == 0 {
@@ -149,7 +158,12 @@ impl SimProducer {
             let mean = context.config.duration * self.burst / context.config.batches;
             return ClientStep::Rest(rng.between(Duration::ZERO, mean * 2));
         }
-        let partition = *rng.pick(context.partitions);
+        let partition = self.next_partition(context, rng);
+        if !context.partitions.contains(&partition) {
+            // The share of a deleted topic goes to no other, which would fill the disks again.
+            self.budget -= 1;
+            return ClientStep::Rest(pause);
+        }
         let made = if self.idempotent {
             self.fresh(partition, context, rng)
         } else {
@@ -161,6 +175,22 @@ impl SimProducer {
             self.burst -= 1;
         }
         call
+    }
+
+    /// Whether disks would fill too soon. Answers cut the pauses short, so those alone keep no steady rate.
+    fn is_ahead(&self, context: &ClientContext<'_>) -> bool {
+        let config = context.config;
+        config.space.is_some()
+            && context.now < Instant::ZERO + config.duration * (config.batches - self.budget) / config.batches
+    }
+
+    fn next_partition(&mut self, context: &ClientContext<'_>, rng: &mut Rng) -> PartitionId {
+        let Some(run) = &context.config.space else { return *rng.pick(context.partitions) };
+        if context.now < self.internal_at {
+            return run.draw_partition(rng);
+        }
+        self.internal_at = context.now + INTERNAL_EVERY;
+        INTERNAL
     }
 
     fn raise_epoch(&mut self, context: &mut ClientContext<'_>) {
@@ -262,6 +292,12 @@ impl SimProducer {
                     Err(_) => self.refused += 1,
                 }
                 self.count(open, result, context.counts);
+                if context.config.space.is_some() && partition == INTERNAL {
+                    let is_full = result == Err(PartitionError::StorageFull);
+                    let is_own_doing = is_full && context.counts.disks_filled_by_another == 0;
+                    self.internal_refusals = if is_own_doing { self.internal_refusals + 1 } else { 0 };
+                    checkers::space::check_internal(partition, self.internal_refusals)?;
+                }
                 if self.idempotent {
                     self.hear_idempotent(open, partition, result, context)
                 } else {
@@ -275,6 +311,7 @@ impl SimProducer {
     fn count(&self, open: &OpenCall, result: Result<Offset, PartitionError>, counts: &mut Counts) {
         if let Err(error) = result {
             counts.damaged_batches_refused += u64::from(is_fault_of_batch(error));
+            counts.appends_without_space += u64::from(error == PartitionError::StorageFull);
             return;
         }
         let batches = open.uids.len() as u64;
@@ -311,7 +348,7 @@ impl SimProducer {
         }
         match result {
             Ok(base) => {
-                track.acked(at, !context.config.forgets);
+                track.acked(at, !context.config.forgets && context.config.space.is_none());
                 context.judge.on_acked(open, uid, base.0, context.now)
             }
             // This error counts only if the node still leads. A deposed
@@ -331,7 +368,7 @@ impl SimProducer {
                 Err(broken("I1 idempotence", format!("{partition}: {uid:?} was refused: {e}")))
             }
             Err(_) => {
-                track.failed(at, context.now + BACKOFF);
+                track.failed(at, context.now + self.backoff);
                 Ok(())
             }
         }
@@ -391,6 +428,11 @@ fn wanted(
     // A record has about twenty bytes besides its value.
     let fits = (config.batch_bytes_max - 100) / records - 20;
     let value_len = u32::try_from(rng.range(8..u64::from(value_max.min(fits)) + 1)).expect("small");
+    let (records, value_len) = if config.space.is_some() {
+        (1, space::draw_value_len(partition, rng))
+    } else {
+        (records, value_len)
+    };
     let mut wanted =
         NewBatchParams { partition, lane, boot: 1, records, value_len, stamp: None, frozen: None };
     context.judge.on_wanted(&mut wanted);

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use highwater::control::membership::change::Change;
 use highwater_shards::marks::RareBranch;
 
+use crate::cluster::space::SpaceScenario;
 use crate::cluster::users::{OperatorStep, Plot, UsersScenario};
 use crate::config::{Config, DamageScope};
 use crate::world::Counts;
@@ -47,6 +48,7 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         outdated,
         balancing,
         users,
+        space,
         administers,
         like_librdkafka,
         // The command line chooses these.
@@ -114,7 +116,20 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         Switch::new("balancer", balancing.is_some(), counts.moves_of_the_balancer),
         Switch::new("queue_deposals", apps.deposals && apps.queues, counts.queue_leaders_outrun),
     ];
-    [features.switches(counts), apps.switches(counts), own, of_users(users.as_ref(), counts)].concat()
+    let (users, space) = (of_users(users.as_ref(), counts), of_space(space.as_ref(), counts));
+    [features.switches(counts), apps.switches(counts), own, users, space].concat()
+}
+
+fn of_space(space: Option<&SpaceScenario>, counts: &Counts) -> Vec<Switch> {
+    let reaches_floor = space.is_some_and(|run| run.fill_bytes.is_none() && !run.has_other_program);
+    let has_other_program = space.is_some_and(|run| run.has_other_program);
+    let has_retention = space.is_some_and(|run| run.retention_bytes.is_some());
+    vec![
+        Switch::new("shared_files", space.is_some(), counts.files_shared_with_a_survivor),
+        Switch::new("floor", reaches_floor, counts.appends_without_space),
+        Switch::new("other_program", has_other_program, counts.disks_filled_by_another),
+        Switch::new("retention", has_retention, counts.records_expired),
+    ]
 }
 
 fn of_users(users: Option<&UsersScenario>, counts: &Counts) -> Vec<Switch> {

@@ -30,6 +30,7 @@ pub mod queues;
 pub mod revisions;
 pub mod shard_views;
 pub mod single_node;
+pub mod space;
 pub mod survivors;
 pub mod tables;
 pub mod transactions;

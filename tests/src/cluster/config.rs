@@ -38,6 +38,8 @@ pub const MIRROR_FROM: u64 = 1 << 47;
 pub const METADATA_FROM: u64 = 1 << 48;
 /// The seeds from this one on have producers with librdkafka's ways, and many refusals that end.
 pub const PRODUCERS_FROM: u64 = 1 << 49;
+/// The seeds from this one on have [disks that fill](super::space).
+pub const SPACE_FROM: u64 = 1 << 50;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -51,6 +53,9 @@ pub fn of_seed(seed: u64, swarm: bool) -> Config {
     }
     if super::users::is_users_seed(seed) {
         return super::users::of_seed(seed, features);
+    }
+    if seed >= SPACE_FROM {
+        return super::space::of_seed(seed, features);
     }
     if seed >= PRODUCERS_FROM {
         return with_librdkafka(seed, features);
@@ -197,6 +202,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         outdated: None,
         balancing: None,
         users: None,
+        space: None,
     };
     let config = if quorum { with_quorum(config, r) } else { config };
     let config = if (groups || transactions || is_swarm) && !r.chance(100) {
@@ -343,6 +349,9 @@ impl Config {
     /// Returns the settings of a partition's log. In a run that forgets, the topic that transactions write to has two
     /// compacted partitions and one with a short retention.
     pub fn log(&self, id: PartitionId) -> LogConfig {
+        if let Some(space) = &self.space {
+            return space.log();
+        }
         if !self.repairs() {
             return LogConfig::default();
         }

@@ -53,6 +53,8 @@ pub struct ClusterCheckers {
     pub(super) has_sound_disks: bool,
     /// Whether nothing fails in this run, so that every acknowledgement is a promise.
     pub(super) is_calm: bool,
+    /// Whether clients use partitions with a limit on their size, whose start only the replicas show.
+    follows_retention: bool,
     pub(super) flushed: FlushedChecker,
     survivors: SurvivorChecker,
     watermarks: ClusterWatermarkChecker,
@@ -132,6 +134,7 @@ impl Judge for ClusterCheckers {
             single_node: config.is_single_node.then(SingleNodeCheckers::default),
             visible: (!config.quorum).then(VisibilityChecker::default),
             commentary: print.then(Vec::new),
+            follows_retention: config.space.is_some(),
             ..Self::default()
         }
     }
@@ -337,6 +340,9 @@ impl Judge for ClusterCheckers {
             return Ok(());
         }
         let Some(committed_assignments) = self.committed_assignments.get(&partition) else { return Ok(()) };
+        if self.follows_retention && committed_assignments.config.log.retention_bytes.is_some() {
+            self.deletions.on_asked(partition, look.log_start);
+        }
         if committed_assignments.leader == Some(node) {
             match look.leads {
                 Some(_) => self.unserved.remove(&partition),

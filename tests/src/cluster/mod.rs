@@ -9,6 +9,7 @@
 //! - [`transactions`] simulates transactional clients
 //! - [`apps`] runs services, queues, tiered storage and the public handles, and changes the membership
 //! - [`users`] draws clusters as users have them, and what their operators do
+//! - [`space`] draws clusters whose disks fill
 //! - [`judge`] checks client responses and replica contents against the invariants
 
 pub mod apps;
@@ -19,6 +20,7 @@ pub mod groups;
 pub mod judge;
 pub mod plane;
 pub mod scenario;
+pub mod space;
 pub mod transactions;
 pub mod users;
 
@@ -56,6 +58,9 @@ impl SimNodeBuilder for ClusterBuilder {
         let own = plan.homes.placed.iter().filter(|(_, shard)| **shard == plan.shard);
         config.storage.owned =
             OwnedPartitions::Listed(Arc::new(own.map(|(&partition, _)| partition).collect()));
+        if plan.config.space.is_some() {
+            space::scale_limits(&mut config.storage, plan.config.seed);
+        }
         let shards = plan.config.shards[plan.node];
         let speaks_kafka = plan.config.speaks_kafka;
         let kafka = (plan.config.apps.handles || speaks_kafka).then(|| {
@@ -69,7 +74,7 @@ impl SimNodeBuilder for ClusterBuilder {
         });
         let make = |config: ShardConfig| {
             let budgets = plan.budgets.get_or_insert_with(|| Budgets::new(shards, config.storage.clone()));
-            Shard::new(config, SimFront { kafka, speaks_kafka })
+            let shard = Shard::new(config, SimFront { kafka, speaks_kafka })
                 .with_host(plan.host)
                 .with_copies(|view, partition| view.image.mirrors.role(partition))
                 .with_histories(Histories {
@@ -78,7 +83,11 @@ impl SimNodeBuilder for ClusterBuilder {
                 })
                 .with_homes(plan.homes)
                 .with_budgets(budgets)
-                .with_moves(true, false)
+                .with_moves(true, false);
+            match &plan.space {
+                Some(space) => shard.with_space(space),
+                None => shard,
+            }
         };
         if !plan.config.repairs() {
             // Elections need the joined epochs, which only a shard that repairs reads back.

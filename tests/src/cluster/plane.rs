@@ -55,7 +55,7 @@ fn simplified(view: &Arc<Image>, config: &Config) -> Arc<SimView> {
 pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> ToShard {
     match message {
         FromControl::Delta { revision, view, mut assign, unassign } => {
-            if config.repairs() {
+            if config.repairs() || config.space.is_some() {
                 // A topic's settings do not go as low.
                 for Assignment { partition, config: PartitionConfig { log, .. }, .. } in &mut assign {
                     *log = match config.topic(*partition) {

@@ -3,7 +3,7 @@
 use super::balancing::BALANCING_SEEDS;
 use super::config::{
     AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, HANDLES_FROM, METADATA_FROM, MIRROR_FROM,
-    PRODUCERS_FROM, QUORUM_FROM, SWARM_FROM, TRANSACTIONS_FROM, WIDE_FROM,
+    PRODUCERS_FROM, QUORUM_FROM, SPACE_FROM, SWARM_FROM, TRANSACTIONS_FROM, WIDE_FROM,
 };
 use super::users::USER_SEEDS;
 
@@ -18,7 +18,7 @@ pub struct Scenario {
 
 impl Scenario {
     /// In the order of their seeds.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::new("plain", 0, "producers and consumers"),
         Self::new("groups", GROUPS_FROM, "consumer groups"),
         Self::new("transactions", TRANSACTIONS_FROM, "transactions"),
@@ -34,6 +34,7 @@ impl Scenario {
         Self::new("mirror", MIRROR_FROM, "as mixed, with a mirror of another cluster"),
         Self::new("metadata", METADATA_FROM, "an administrator's requests, and snapshots of the metadata"),
         Self::new("producers", PRODUCERS_FROM, "producers with librdkafka's ways, behind Kafka's protocol"),
+        Self::new("space", SPACE_FROM, "small disks that fill, and the deletion of a large topic"),
     ];
 
     const fn new(name: &'static str, first: u64, about: &'static str) -> Self {
@@ -82,6 +83,7 @@ mod tests {
             ("mirror", 47),
             ("metadata", 48),
             ("producers", 49),
+            ("space", 50),
         ] {
             assert_eq!(raw_seed(name, 7), Some((1 << bit) + 7), "{name}");
         }
@@ -94,7 +96,7 @@ mod tests {
             assert_eq!(pair[0].raw_seed(seeds - 1), Some(pair[1].first - 1));
             assert_eq!(pair[0].raw_seed(seeds), None);
         }
-        assert_eq!(raw_seed("producers", u64::MAX), None);
+        assert_eq!(raw_seed("space", u64::MAX), None);
     }
 
     #[test]

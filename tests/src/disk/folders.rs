@@ -106,6 +106,12 @@ impl SimFolders {
         self.forget(partition);
     }
 
+    /// Makes the removals of all files and folders durable.
+    pub(super) fn sync_removals(&mut self) {
+        self.names.retain(|_, name| name.now.is_some());
+        self.folders.retain(|_, folder| folder.now);
+    }
+
     /// Returns the names of the partition's current files, durable or not.
     pub(super) fn files_of(&self, partition: PartitionId) -> Vec<FileName> {
         let all = ranges(partition).into_iter().flat_map(|range| self.names.range(range));

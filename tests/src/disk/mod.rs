@@ -27,12 +27,14 @@ mod folders;
 mod links;
 mod pages;
 mod sectors;
+mod size;
 #[cfg(test)]
 mod tests;
 
 use crash_odds::CrashOdds;
 use folders::{Inode, SimFolders, partition_of};
 use sectors::{SectorFile, SharedSectorFile, sector};
+pub use size::SegmentFile;
 
 /// How long the disk's operations usually take in one run.
 #[derive(Clone, Debug)]
@@ -172,6 +174,10 @@ pub struct SimDisk {
     pub faults: DiskFaults,
     /// What the faults and the size of the journal's files have done to operations.
     pub counts: Counts,
+    /// What operations may still allocate; `None` if the disk has no size.
+    free_bytes: Option<u64>,
+    /// Whether a segment, an index or a checkpoint has ever exceeded `free_bytes`.
+    pub has_run_out: bool,
     /// The file and the position of the last write to the journal in this incarnation.
     last_write: Option<(FileNo, u64)>,
     journals: BTreeMap<FileNo, SharedSectorFile>,
@@ -203,6 +209,8 @@ impl SimDisk {
             config,
             faults: DiskFaults::default(),
             counts: Counts::default(),
+            free_bytes: None,
+            has_run_out: false,
             last_write: None,
             journals: BTreeMap::new(),
             adopted: BTreeSet::new(),
@@ -496,7 +504,8 @@ impl SimDisk {
                 )
             }
             SimDiskOp::Prepare { file, size, asked } => {
-                let result = self.room().map(|()| self.create(file, size, asked));
+                let result =
+                    self.room().and_then(|()| self.allocate(size)).map(|()| self.create(file, size, asked));
                 DiskEvent::Prepared { op, result }
             }
             SimDiskOp::Link { file, segment } => {
@@ -541,8 +550,12 @@ impl SimDisk {
                 DiskEvent::Read { op, result }
             }
             SimDiskOp::Put { inode, position, parts, len } => {
-                let result = self.room().and_then(|()| self.write_works());
-                let take = if result.is_ok() { len } else { self.rng.index(len + 1) };
+                let mut result = self.room().and_then(|()| self.write_works());
+                let wanted = if result.is_ok() { len } else { self.rng.index(len + 1) };
+                let take = self.allocate_part(&inode, position, wanted);
+                if take < wanted {
+                    (result, self.has_run_out) = (Err(DiskError::NoSpace), true);
+                }
                 self.changes += 1;
                 inode.borrow_mut().write(position, &parts, take, self.changes);
                 DiskEvent::Written { op, result }
@@ -574,7 +587,9 @@ impl SimDisk {
                 DiskEvent::Synced { op, result }
             }
             SimDiskOp::Replace { content, asked } => {
-                let result = self.room().and_then(|()| self.sync_works());
+                let allocated = self.allocate(content.len() as u64);
+                self.has_run_out |= allocated.is_err();
+                let result = allocated.and_then(|()| self.room()).and_then(|()| self.sync_works());
                 if result.is_ok() {
                     self.replace(content, asked);
                 }
@@ -608,7 +623,9 @@ impl SimDisk {
                 let result = self.read_works().map(|()| self.folders.partitions());
                 DiskEvent::FoldersListed { op, result }
             }
-            SimDiskOp::MeasureSpace => DiskEvent::SpaceMeasured { op, result: Ok(u64::MAX) },
+            SimDiskOp::MeasureSpace => {
+                DiskEvent::SpaceMeasured { op, result: Ok(self.free_bytes.unwrap_or(u64::MAX)) }
+            }
         }
     }
 
@@ -715,6 +732,7 @@ impl SimDisk {
                 } else {
                     0
                 };
+                let take = self.allocate_part(&inode, position, take);
                 self.changes += 1;
                 inode.borrow_mut().write(position, &parts, take, self.changes);
             }
@@ -730,7 +748,9 @@ impl SimDisk {
                 }
             }
             SimDiskOp::Prepare { .. } | SimDiskOp::Replace { .. } if self.faults.full => {}
-            SimDiskOp::Prepare { file, size, asked } if odds.keeps(&mut self.rng) => {
+            SimDiskOp::Prepare { file, size, asked }
+                if odds.keeps(&mut self.rng) && self.allocate(size).is_ok() =>
+            {
                 self.create(file, size, asked);
             }
             SimDiskOp::Link { file, segment } if odds.keeps(&mut self.rng) => _ = self.link(file, segment),
@@ -740,7 +760,9 @@ impl SimDisk {
             SimDiskOp::Recycle { from, to, asked } if !self.is_linked(from) && odds.keeps(&mut self.rng) => {
                 self.rename(from, to, asked);
             }
-            SimDiskOp::Replace { content, asked } if odds.keeps(&mut self.rng) => {
+            SimDiskOp::Replace { content, asked }
+                if odds.keeps(&mut self.rng) && self.allocate(content.len() as u64).is_ok() =>
+            {
                 self.replace(content, asked);
             }
             SimDiskOp::Cut { inode: Some(inode), len } if odds.keeps(&mut self.rng) => {

@@ -193,4 +193,10 @@ counts! {
     /// Zones that failed while another one was down and fenced.
     second_zones_lost,
     new_disks,
+    /// Files that the large topic shared with the survivor when it was deleted.
+    files_shared_with_a_survivor,
+    appends_without_space,
+    disks_filled_by_another,
+    /// Records that retention removed before the deletion of the large topic.
+    records_expired,
 }

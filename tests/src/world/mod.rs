@@ -18,6 +18,7 @@ mod interventions;
 mod links;
 mod nodes;
 mod placements;
+mod space;
 mod triggers;
 
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ use highwater_shards::handoff::ShardPlacements;
 use highwater_shards::ids::{ConnId, NodeId, PartitionId, ShardId};
 use highwater_shards::log::disk::OpNo;
 use highwater_shards::log::storage::budgets::Budgets;
+use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::mail::ShardMail;
 use highwater_shards::shard::{BoxedHost, Machine, Shard};
 use highwater_shards::time::Instant;
@@ -57,6 +59,7 @@ use faults::SimFaultKind;
 pub use faults::{ControlFault, SimFault};
 pub use interventions::Intervention;
 use nodes::SimNode;
+use space::SpaceStage;
 use triggers::{FaultTriggers, TriggeredFault};
 
 /// Maximum number of shard inputs and outputs in one run. Exceeding this limit indicates an endless loop.
@@ -94,6 +97,8 @@ pub struct ShardParams<'a, F: Front> {
     pub homes: Arc<ShardPlacements>,
     /// What the node's shards share, once the first has made it.
     pub budgets: &'a mut Option<Budgets>,
+    /// What the node's shards know of their disk, if it has a size.
+    pub space: Option<DiskSpace>,
 }
 
 /// A scheduled event for one shard. The event applies only to the node incarnation for which it was scheduled.
@@ -144,6 +149,8 @@ enum WorldEvent<B: SimNodeBuilder> {
     Provoke,
     /// The operator looks whether the absence can take its next step.
     Absence,
+    /// The next step of a run whose disks have a size.
+    Space,
     Undo(SimFault),
     /// Ends a cut, also after the faults.
     Reconnect(usize, usize),
@@ -209,6 +216,7 @@ pub struct SimWorld<B: SimNodeBuilder> {
     successors: Vec<(PartitionId, NodeId)>,
     triggers: FaultTriggers,
     absence: Option<NodeAbsence>,
+    space_stage: SpaceStage,
     phase: WorldPhase,
     faults_from: Instant,
     healed_at: Instant,
@@ -259,6 +267,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             successors: Vec::new(),
             triggers: FaultTriggers::new(&config),
             absence: None,
+            space_stage: if config.space.is_some() { SpaceStage::Filling } else { SpaceStage::Done },
             phase: WorldPhase::Faults,
             faults_from: Instant::ZERO + config.fault_free_start,
             healed_at: Instant::ZERO,
@@ -299,6 +308,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         }
         if self.config.triggers() {
             self.after(first + Duration::from_millis(500), WorldEvent::Provoke);
+        }
+        if self.config.space.is_some() {
+            self.after(space::STEP, WorldEvent::Space);
         }
         if self.config.relieve_every.is_some() {
             self.after(first, WorldEvent::RelieveAny);
@@ -397,7 +409,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             return Err(broken(liveness::NAME, "the nodes go round in circles"));
         }
         let Config { groups, transactions, ref users, .. } = self.config;
-        let takes_long = groups || transactions || users.is_some() || self.config.has_apps();
+        let takes_long = groups
+            || transactions
+            || users.is_some()
+            || self.config.has_apps()
+            || self.config.space.is_some();
         if self.phase != WorldPhase::Faults && self.now > self.healed_at + liveness::bound(takes_long) {
             return Err(liveness::stuck(&self.what_is_open()));
         }
@@ -428,6 +444,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             WorldEvent::Triggered(fault) => self.inflict_aimed(fault),
             WorldEvent::Provoke => return self.provoke(),
             WorldEvent::Absence => return self.step_absence(),
+            WorldEvent::Space => return self.step_space(),
             WorldEvent::Undo(fault) => self.undo(fault),
             WorldEvent::Reconnect(from, to) => {
                 self.net.reconnect(from, to);
@@ -604,6 +621,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             WorldPhase::Healing
                 if self.clients.iter().all(SimClient::is_done)
                     && self.absence.is_none()
+                    && self.space_stage == SpaceStage::Done
                     && self.why_unrecovered().is_none() =>
             {
                 self.trace.note(self.now, "the audit begins");

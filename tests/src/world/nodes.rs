@@ -12,6 +12,7 @@ use highwater_shards::time::Instant;
 
 use super::faults::SimFaultKind;
 use super::interventions::THREADS;
+use super::space::Volume;
 use super::{
     ConnEndpoint, FrontOf, ShardParams, SimDial, SimNodeBuilder, SimShardEvent, SimWorld, WorldEvent,
     WorldPhase,
@@ -53,6 +54,8 @@ pub(super) struct SimCore<B: SimNodeBuilder> {
 
 pub(super) struct SimNode<B: SimNodeBuilder> {
     pub hosts: Vec<SimCore<B>>,
+    /// `None` if the disk has no size.
+    pub volume: Option<Volume>,
     /// The shard whose disk has the partitions' folders, if the shards share them.
     holder: Option<usize>,
     /// The node's scheduled crash, as (event count, kind of crash).
@@ -92,6 +95,7 @@ impl<B: SimNodeBuilder> SimNode<B> {
         };
         Self {
             hosts: (0..config.shards[node]).map(host).collect(),
+            volume: config.space.as_ref().map(|run| Volume::new(run.disk_bytes)),
             holder: None,
             scheduled_crash: config.crash_at.filter(|_| node == 0),
             returns_at_once: false,
@@ -136,6 +140,7 @@ impl<B: SimNodeBuilder> SimNode<B> {
         self.scheduled_crash = None;
         self.fatal_expected = false;
         for shard in 0..self.hosts.len() {
+            self.share_free_bytes(shard);
             let host = self.with_folders(shard);
             host.machine = None;
             host.inbox.clear();
@@ -248,6 +253,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     fn wake(&mut self, node: usize, shard: ShardId) -> CheckResult {
         let clock = self.net.clock(node, self.now);
         self.trace.at_node(node_id(node).0);
+        let inbox = &self.nodes[node].hosts[usize::from(shard.0)].inbox;
+        if self.config.space.is_some() && inbox.iter().any(|input| matches!(input, TurnInput::Disk(_))) {
+            self.nodes[node].share_free_bytes(shard.0.into());
+        }
         let host = self.nodes[node].with_folders(shard.0.into());
         host.waking = false;
         if !self.net.runs(node, self.now) || host.stalled_until > self.now {
@@ -452,6 +461,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             check_homes(homes, self.config.shards[node], &mut self.nodes[node], replicas)
         });
         let homes = Arc::new(homes.unwrap_or_default());
+        let space = self.nodes[node].start_space(self.config.shards[node], self.config.file_bytes);
         let mut hosts = self.plane.hosts(node, *self.net.node(node)).into_iter();
         for shard in self.shards(node) {
             let (seed, homes) = (self.rngs.machine.draw(), Arc::clone(&homes));
@@ -463,6 +473,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 host: hosts.next(),
                 homes,
                 budgets: &mut budgets,
+                space: space.clone(),
             };
             let mut machine = self.builder.build(plan);
             machine.set_wall_clock(

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use highwater::control::lease::{LeaseDurations, LeaseRequest};
 use highwater::control::{Control, Input, LeaseId, Output};
-use highwater::metadata::command::Entry;
+use highwater::metadata::command::{Command, Entry};
 use highwater::metadata::image::{FeatureLevel, Incarnation, PartitionState};
 use highwater::metadata::request::{Reply, Request};
 use highwater_shards::handoff::{HandoffReport, ShardPlacements};
@@ -50,7 +50,7 @@ use super::groups::{self, GroupWorkload};
 use super::judge::ClusterCheckers;
 use super::plane::{ClusterCx, FromShard, assignment, translated};
 use super::transactions::{OF_CLIENT, OF_TRANSACTIONS, TxnWorkload};
-use super::{index_of, node_id};
+use super::{index_of, node_id, space};
 use crate::checkers::images::{self, ImageChecker};
 use crate::checkers::shard_views::ShardViewChecker;
 use crate::checkers::{CheckResult, broken, partitions};
@@ -317,7 +317,11 @@ impl ControlPlanes {
         if let Some(apps) = &self.apps {
             apps.on_committed(cx.now, image);
         }
-        if self.apps.is_some() || self.admin.is_some() || cx.config.features.topics {
+        if self.apps.is_some()
+            || self.admin.is_some()
+            || cx.config.features.topics
+            || cx.config.space.is_some()
+        {
             let assigned = self.committed_assignments.len();
             self.committed_assignments.retain(|id, _| image.topic_by_id(id.topic).is_some());
             // Producers do not use the topics that applications delete.
@@ -619,6 +623,7 @@ impl Plane<SimWire> for ControlPlanes {
                 || cx.config.forgets
                 || cx.config.balancing.is_some()
                 || cx.config.users.is_some()
+                || cx.config.space.is_some()
                 || cx.config.triggers()
                 || matches!(cx.config.damage, Some(DamageScope::OneNode(_)))
             {
@@ -820,6 +825,9 @@ impl Plane<SimWire> for ControlPlanes {
             ControlFault::Disturb => return self.disturb(cx),
             ControlFault::Operate => self.operate(cx),
             ControlFault::Commit => self.change_commit(cx),
+            ControlFault::Topics if cx.config.space.is_some() => {
+                self.append(Entry { commands: vec![Command::DeleteTopics(vec![space::LARGE])] }, None, cx);
+            }
             ControlFault::Topics => self.create_or_delete(cx),
             ControlFault::BumpEpoch => self.fence(true, cx),
             ControlFault::LoseLeader => self.fence(false, cx),

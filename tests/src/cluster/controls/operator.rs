@@ -54,6 +54,7 @@ impl ControlPlanes {
         }
         // The other seeds stand for a cluster that can still be downgraded.
         if cx.config.has_apps()
+            || cx.config.space.is_some()
             || (cx.config.triggers() && cx.rng.chance(850) && cx.config.outdated.is_none())
         {
             self.append(Entry { commands: vec![Command::SetFeatureLevel(FeatureLevel::HIGHEST)] }, None, cx);
@@ -63,6 +64,7 @@ impl ControlPlanes {
         for at in (1..).take(cx.config.topics.len() - left_out) {
             let name = match cx.config.topics.len() as u128 - at {
                 0 if has_offsets => OFFSETS_TOPIC.to_owned(),
+                0 if cx.config.space.is_some() => "__internal".to_owned(),
                 1 if cx.config.transactions => TRANSACTIONS_TOPIC.to_owned(),
                 _ => format!("t{at}"),
             };

@@ -1,0 +1,177 @@
+//! Runs the scenario `space`: keeps each node's reserve, plays the other program, has the large topic deleted, and shows
+//! the disks to [`crate::checkers::space`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use highwater_shards::ids::PartitionId;
+use highwater_shards::log::storage::space::DiskSpace;
+use highwater_shards::time::Instant;
+
+use super::nodes::SimNode;
+use super::{ControlFault, SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
+use crate::checkers::CheckResult;
+use crate::checkers::space::{self, REST_MAX, REST_MIN, SegmentBytes};
+use crate::cluster::space::{LARGE, SURVIVOR, SpaceScenario};
+use crate::disk::{SegmentFile, SimDisk};
+use crate::judge::Judge;
+use crate::net::node_id;
+
+pub(super) const STEP: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SpaceStage {
+    Filling,
+    DeletingAt(Instant),
+    Freeing,
+    /// The checkers have passed, or the run's disks have no size.
+    Done,
+}
+
+/// A node's disk that has a size.
+pub(super) struct Volume {
+    bytes: u64,
+    /// What the other program has taken.
+    foreign_bytes: u64,
+    /// The size of the reserve's file, or 0 while that is missing.
+    reserve_bytes: u64,
+    /// What the shards of the latest incarnation share.
+    space: Option<DiskSpace>,
+}
+
+impl Volume {
+    pub fn new(bytes: u64) -> Self {
+        Self { bytes, foreign_bytes: 0, reserve_bytes: 0, space: None }
+    }
+}
+
+impl<B: SimNodeBuilder> SimNode<B> {
+    fn free_bytes(&self) -> Option<u64> {
+        let volume = self.volume.as_ref()?;
+        let used = SimDisk::used_bytes(self.hosts.iter().map(|host| &host.disk));
+        Some(volume.bytes.saturating_sub(used + volume.foreign_bytes + volume.reserve_bytes))
+    }
+
+    /// Tells a shard's disk what the whole node has left, before the disk carries out operations.
+    pub fn share_free_bytes(&mut self, shard: usize) {
+        if let Some(free) = self.free_bytes() {
+            self.with_folders(shard).disk.set_free_bytes(free);
+        }
+    }
+
+    /// Returns what the shards of a new incarnation share, if the disk has a size.
+    pub fn start_space(&mut self, shards: u16, file_bytes: u64) -> Option<DiskSpace> {
+        let volume = self.volume.as_mut()?;
+        let space = DiskSpace::new(shards, file_bytes, Some(volume.bytes), None);
+        if volume.space.replace(space.clone()).is_none() {
+            volume.reserve_bytes = space.reserve_bytes();
+        }
+        space.set_reserve_held(volume.reserve_bytes > 0);
+        Some(space)
+    }
+
+    /// Releases the reserve or makes it again, as a running node does.
+    fn tend_reserve(&mut self, free: u64) {
+        let Some(Volume { reserve_bytes, space: Some(space), .. }) = &mut self.volume else { return };
+        if *reserve_bytes > 0 && space.wants_reserve() {
+            space.set_reserve_held(false);
+            *reserve_bytes = 0;
+        } else if *reserve_bytes == 0 && space.may_refill_reserve(free) && free >= space.reserve_bytes() {
+            *reserve_bytes = space.reserve_bytes();
+            space.set_reserve_held(true);
+        }
+    }
+
+    fn segment_files(&self) -> Vec<SegmentFile> {
+        self.hosts.iter().flat_map(|host| host.disk.segment_files()).collect()
+    }
+}
+
+impl<B: SimNodeBuilder> SimWorld<B> {
+    pub(super) fn step_space(&mut self) -> CheckResult {
+        let run = self.config.space.clone().expect("only such a run has the event");
+        self.after(STEP, WorldEvent::Space);
+        let mut used_max = 0;
+        for (at, node) in self.nodes.iter_mut().enumerate() {
+            let free = node.free_bytes().expect("each disk has a size");
+            used_max = used_max.max(run.disk_bytes - free);
+            if self.net.node(at).up {
+                node.tend_reserve(free);
+            }
+            if self.counts.disks_filled_by_another == 0 {
+                space::check_room(node_id(at), node.hosts.iter().any(|host| host.disk.has_run_out))?;
+            }
+        }
+        match self.space_stage {
+            SpaceStage::Filling => {
+                // Retention or crashes may keep the disks from filling.
+                let is_late = self.now >= Instant::ZERO + self.config.duration * 9 / 10;
+                let is_filled = run.fill_bytes.is_some_and(|fill| used_max >= fill);
+                if is_filled || is_late || self.counts.appends_without_space > 0 {
+                    self.run_other_program(&run);
+                    self.space_stage = SpaceStage::DeletingAt(self.now + run.deletion_delay);
+                }
+            }
+            SpaceStage::DeletingAt(at) if at <= self.now => {
+                self.count_before_deletion();
+                self.space_stage = SpaceStage::Freeing;
+                return self.inflict(SimFault::Metadata(ControlFault::Topics));
+            }
+            SpaceStage::Freeing
+                if self.phase != WorldPhase::Faults && self.now >= self.healed_at + REST_MIN =>
+            {
+                match self.check_at_rest() {
+                    Ok(()) => self.space_stage = SpaceStage::Done,
+                    Err(violation) if self.now >= self.healed_at + REST_MAX => return Err(violation),
+                    Err(_) => {}
+                }
+            }
+            SpaceStage::DeletingAt(_) | SpaceStage::Freeing | SpaceStage::Done => {}
+        }
+        Ok(())
+    }
+
+    /// Takes all free space for good. An emptier disk is spared, since the deletion might not free enough of it.
+    fn run_other_program(&mut self, run: &SpaceScenario) {
+        for (at, node) in self.nodes.iter_mut().enumerate() {
+            let free = node.free_bytes().filter(|&free| run.has_other_program && free <= run.disk_bytes / 4);
+            if let (Some(free), Some(volume)) = (free, &mut node.volume) {
+                volume.foreign_bytes = free;
+                self.counts.disks_filled_by_another += 1;
+                self.trace
+                    .note(self.now, &format!("another program takes {free} bytes of node {}", node_id(at)));
+            }
+        }
+    }
+
+    fn count_before_deletion(&mut self) {
+        let is_shared = |file: &SegmentFile| {
+            [LARGE, SURVIVOR].iter().all(|&topic| file.names.iter().any(|name| name.partition.topic == topic))
+        };
+        let files = self.nodes.iter().flat_map(SimNode::segment_files);
+        self.counts.files_shared_with_a_survivor = files.filter(is_shared).count() as u64;
+        self.counts.records_expired = self.partitions.iter().map(|&id| self.judge.deleted(id)).sum();
+    }
+
+    fn check_at_rest(&mut self) -> CheckResult {
+        for (at, node) in self.nodes.iter().enumerate() {
+            let shared = node.volume.as_ref().and_then(|volume| volume.space.as_ref());
+            let (shared, free) =
+                shared.zip(node.free_bytes()).expect("the node has started on a disk with a size");
+            space::check_freed(node_id(at), free, shared.floor_bytes())?;
+        }
+        space::check_resumed(self.clients.iter().find(|client| !client.is_done()).map(|client| client.id))?;
+        for at in 0..self.nodes.len() {
+            let start_of = |&id: &PartitionId| Some((id, self.replica(at, id)?.1.log_start));
+            let starts: BTreeMap<_, _> = self.partitions.iter().filter_map(start_of).collect();
+            let node = &self.nodes[at];
+            let reported =
+                node.volume.iter().flat_map(|volume| &volume.space).map(DiskSpace::dead_bytes).sum();
+            SegmentBytes::count(&node.segment_files(), self.judge.sent_batches(), |id| {
+                starts.get(&id).copied()
+            })
+            .check(node_id(at), reported)?;
+        }
+        Ok(())
+    }
+}
