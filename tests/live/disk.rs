@@ -20,26 +20,26 @@ use crate::wire::{Conn, NONE, topic_name};
 const STORAGE: i32 = 5;
 
 /// A mounted file system, which is stored in a file. It is unmounted when this value is dropped.
-struct SmallDisk {
+pub struct SmallDisk {
     image: PathBuf,
-    folder: PathBuf,
+    pub folder: PathBuf,
     kind: &'static FileSystem,
 }
 
-struct FileSystem {
-    mkfs: &'static [&'static str],
-    mount_options: &'static str,
+pub struct FileSystem {
+    pub mkfs: &'static [&'static str],
+    pub mount_options: &'static str,
 }
 
-const EXT4: FileSystem =
+pub const EXT4: FileSystem =
     FileSystem { mkfs: &["mkfs.ext4", "-q", "-F", "-m", "0", "-b", "4096"], mount_options: "loop" };
 /// It copies on write and compresses, as ZFS does.
-const BTRFS: FileSystem =
+pub const BTRFS: FileSystem =
     FileSystem { mkfs: &["mkfs.btrfs", "-q"], mount_options: "loop,compress-force=lzo" };
 
 impl SmallDisk {
     /// Creates and mounts the file system. `Err` says why this machine does not allow it.
-    fn mount(home: &Home, size: u64, kind: &'static FileSystem) -> Result<Self, String> {
+    pub fn mount(home: &Home, size: u64, kind: &'static FileSystem) -> Result<Self, String> {
         let disk = Self { image: home.root.join("disk.image"), folder: home.root.join("disk"), kind };
         fs::create_dir_all(&disk.folder).unwrap();
         File::create(&disk.image).unwrap().set_len(size).unwrap();
@@ -54,12 +54,12 @@ impl SmallDisk {
 
     /// Unmounts the file system. The kernel may hold the files of a process for a moment after it has ended, so this
     /// is tried until it succeeds.
-    fn unmount(&self) {
+    pub fn unmount(&self) {
         wait_for("the disk to be let go", || run(Command::new("umount").arg(&self.folder)).ok());
     }
 
     /// Fills the disk to the last byte, with a file called `name`.
-    fn fill(&self, name: &str) {
+    pub fn fill(&self, name: &str) {
         let mut file = File::create(self.folder.join(name)).unwrap();
         let mut noise = vec![0; 1 << 20];
         File::open("/dev/urandom").unwrap().read_exact(&mut noise).unwrap();
@@ -94,7 +94,7 @@ fn run(command: &mut Command) -> Result<(), String> {
 ///
 /// If this machine does not allow the mount, prints the reason and returns `None`, so that the test is skipped. With
 /// `HIGHWATER_NO_SKIP=1`, panics instead.
-fn small_disk(home: &Home, size: u64) -> Option<SmallDisk> {
+pub fn small_disk(home: &Home, size: u64) -> Option<SmallDisk> {
     match SmallDisk::mount(home, size, &EXT4) {
         Ok(disk) => Some(disk),
         Err(why) => {
@@ -108,6 +108,11 @@ fn small_disk(home: &Home, size: u64) -> Option<SmallDisk> {
             None
         }
     }
+}
+
+/// Lets producers go on until the disk is really full. `space.rs` tests the floor.
+fn without_floor(home: Home) -> Home {
+    home.set("storage.free_bytes_min", "0")
 }
 
 fn value(n: i64) -> Vec<u8> {
@@ -165,23 +170,24 @@ fn goes_on_or_says(node: &mut Node, error: Option<i16>, words: &[&str]) {
 
 #[test]
 fn a_full_disk_refuses_produces_and_loses_nothing_acked() {
-    let home = Home::new("full").small_journal();
-    let Some(disk) = small_disk(&home, 192 << 20) else { return };
+    let home = without_floor(Home::new("full").small_journal());
+    let Some(disk) = small_disk(&home, 200 << 20) else { return };
     let ballast = disk.folder.join("ballast");
     let home = home.data_in(&disk.folder);
     let mut node = home.start();
     Conn::open(node.client).unwrap().create_topic("t", 1, &[]);
     run(Command::new("fallocate").args(["-l", "100MiB"]).arg(&ballast)).unwrap();
 
-    let (acked, error) = produce_until_it_fails(&node, 0, 1000);
+    let (mut acked, error) = produce_until_it_fails(&node, 0, 1000);
     assert!(acked > 0);
     goes_on_or_says(&mut node, error, &["space"]);
     if node.is_running() {
         assert_eq!(check_held(&node, acked), acked, "what was refused is not there");
-        // Records can still be read, and further produces are refused again and not left hanging.
+        // Records can still be read, and further produces are refused again and not left hanging. A checkpoint may
+        // have made room for some.
         let (still, error) = produce_until_it_fails(&node, acked, 1000);
         goes_on_or_says(&mut node, error, &["space"]);
-        assert_eq!(still, acked);
+        acked = still;
     }
     // The node is killed and started again while the disk is still full.
     drop(node);
@@ -227,8 +233,8 @@ fn deleting_a_topic_of_adopted_files_makes_room_too() {
 }
 
 fn delete_on_a_full_disk(home: Home, settings: &[(&str, &str)]) {
-    let Some(disk) = small_disk(&home, 192 << 20) else { return };
-    let home = home.data_in(&disk.folder);
+    let Some(disk) = small_disk(&home, 200 << 20) else { return };
+    let home = without_floor(home).data_in(&disk.folder);
     let node = home.start();
     let mut conn = Conn::open(node.client).unwrap();
     conn.create_topic("old", 1, settings);
@@ -295,6 +301,9 @@ fn on_a_full_disk_that_copies_on_write_a_node_deletes_topics_and_starts_more_tha
     conn.create_topic("old", 1, &[]);
     conn.create_topic("t", 1, &[]);
     assert_eq!(produce(&mut conn, 0).unwrap(), (NONE, 0));
+    let written =
+        || fs::metadata(home.data.join("reserve.evacuation")).ok().filter(|file| file.len() == 8 << 20);
+    wait_for("the reserve for an evacuation", written);
 
     disk.fill("running");
     let request = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("old")]);
@@ -319,8 +328,8 @@ fn on_a_full_disk_that_copies_on_write_a_node_deletes_topics_and_starts_more_tha
 
 #[test]
 fn a_running_node_takes_produces_again_when_space_returns() {
-    let home = Home::new("space").small_journal();
-    let Some(disk) = small_disk(&home, 192 << 20) else { return };
+    let home = without_floor(Home::new("space").small_journal());
+    let Some(disk) = small_disk(&home, 200 << 20) else { return };
     let ballast = disk.folder.join("ballast");
     let home = home.data_in(&disk.folder);
     let mut node = home.start();

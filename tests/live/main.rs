@@ -60,6 +60,7 @@ mod restore;
 mod services;
 mod set_aside;
 mod shards;
+mod space;
 mod start;
 mod tls;
 mod wall_clock;

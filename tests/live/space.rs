@@ -1,0 +1,222 @@
+//! Tests that producers are refused before a disk is full, and that deleting a topic frees its space although another
+//! topic has records in the same files.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::net::SocketAddr;
+use std::slice::from_ref;
+
+use kafka_protocol::messages::DeleteTopicsRequest;
+
+use crate::bulk::adopted_files;
+use crate::cluster::{Fleet, highwater, wait_for_leader};
+use crate::disk::{BTRFS, EXT4, FileSystem, SmallDisk, small_disk};
+use crate::node::{Home, total, wait_for};
+use crate::records::{Producer, batch};
+use crate::replication::{leader_of, wait_in_sync};
+use crate::wire::{Conn, NONE, topic_name};
+
+const XFS: FileSystem = FileSystem { mkfs: &["mkfs.xfs", "-q"], mount_options: "loop" };
+/// XFS needs 300 MiB.
+const DISK_BYTES: u64 = 384 << 20;
+const RECORD_BYTES: usize = 200_000;
+const KAFKA_STORAGE_ERROR: i16 = 56;
+
+/// Writes to the topic `logs`, which is deleted later, and to the topic `orders`, which has one partition and stays.
+struct Writer {
+    clients: Vec<SocketAddr>,
+    leaders: BTreeMap<(&'static str, i32), Conn>,
+    logs_partitions: i32,
+    /// The rest of each value after its number. The file system cannot compress it.
+    noise: Vec<u8>,
+    /// The offset and the length of each acknowledged record of `orders`, in the order of their numbers.
+    orders: Vec<(i64, usize)>,
+}
+
+impl Writer {
+    /// Creates both topics with a replica on each of `nodes`.
+    fn new<const N: usize>(homes: &[Home], nodes: [usize; N], logs_partitions: i32) -> Self {
+        let clients: Vec<SocketAddr> = homes.iter().map(|home| home.client).collect();
+        let mut conn = Conn::open(clients[0]).unwrap();
+        for (topic, partitions) in [("logs", logs_partitions), ("orders", 1)] {
+            if N == 1 {
+                conn.create_topic(topic, partitions, &[]);
+            } else {
+                conn.create_on(topic, &vec![nodes; partitions as usize], &[("min.insync.replicas", "2")]);
+                wait_in_sync(clients[0], topic, partitions);
+            }
+        }
+        let mut noise = vec![0; RECORD_BYTES];
+        File::open("/dev/urandom").unwrap().read_exact(&mut noise).unwrap();
+        Self { clients, leaders: BTreeMap::new(), logs_partitions, noise, orders: Vec::new() }
+    }
+
+    fn value(&self, number: usize, len: usize) -> Vec<u8> {
+        [&number.to_be_bytes()[..], &self.noise[..len]].concat()
+    }
+
+    fn leader(&self, topic: &str, partition: i32) -> Conn {
+        wait_for("a leader", || Conn::open(leader_of(&self.clients, topic, partition)?).ok())
+    }
+
+    /// Returns the record's offset, or Kafka's error code.
+    fn produce(&mut self, topic: &'static str, partition: i32, len: usize) -> Result<i64, i16> {
+        let value = self.value(self.orders.len(), len);
+        let bytes = batch(1_700_000_000_000, Producer::NOBODY, &[(None, Some(&value))]);
+        let mut conn =
+            self.leaders.remove(&(topic, partition)).unwrap_or_else(|| self.leader(topic, partition));
+        let (error, offset) = conn.produce(topic, partition, &bytes).unwrap();
+        if error != NONE {
+            return Err(error);
+        }
+        self.leaders.insert((topic, partition), conn);
+        Ok(offset)
+    }
+
+    fn order(&mut self, len: usize) -> Result<(), i16> {
+        let offset = self.produce("orders", 0, len)?;
+        self.orders.push((offset, len));
+        Ok(())
+    }
+
+    /// Writes to all partitions in turn, until `is_done` or a refusal.
+    fn fill(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), i16> {
+        while !is_done(self) {
+            for partition in 0..self.logs_partitions {
+                self.produce("logs", partition, RECORD_BYTES)?;
+            }
+            self.order(RECORD_BYTES)?;
+        }
+        Ok(())
+    }
+
+    /// Fills the disks until producers are refused, and the metric and the status say so.
+    fn fill_to_the_floor(&mut self, homes: &[Home]) {
+        let admin = homes[0].admin.to_string();
+        wait_for("a refusal at the floor", || {
+            (self.fill(|_| false) == Err(KAFKA_STORAGE_ERROR)
+                && total(homes, "disk_below_floor") > 0
+                && highwater(&["cluster", "status", "--admin", &admin]).1.contains("refuses producers"))
+            .then_some(())
+        });
+    }
+
+    fn delete_logs(&self, home: &Home) {
+        assert!(!adopted_files(home).is_empty(), "the topics must share files");
+        let request = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("logs")]);
+        let answer = Conn::open(home.client).unwrap().call(4, &request.with_timeout_ms(60_000)).unwrap();
+        assert_eq!(answer.responses[0].error_code, NONE);
+    }
+
+    /// Checks that the dead bytes go, that `orders` takes 20 MB more, and that it has all its records.
+    fn check_recovery(&mut self, homes: &[Home]) {
+        let goal = self.orders.len() + 100;
+        wait_for("`orders` to take records", || {
+            while self.orders.len() < goal {
+                self.order(RECORD_BYTES).ok()?;
+            }
+            Some(())
+        });
+        let live = self.orders.iter().map(|(_, len)| *len as u64).sum::<u64>();
+        for home in homes {
+            wait_for("few dead bytes, and a reserve", || {
+                let metric = |name: &str| total(from_ref(home), name);
+                let is_at_rest = metric("disk_dead_bytes") <= live / 4 && metric("disk_below_floor") == 0;
+                (is_at_rest && home.data.join("reserve.evacuation").exists()).then_some(())
+            });
+        }
+        let records = wait_for("the records", || self.leader("orders", 0).try_read_all("orders", 0, 0).ok());
+        for (number, &(offset, len)) in self.orders.iter().enumerate() {
+            let record = &records[offset as usize];
+            let value = self.value(number, len);
+            assert!(record.offset == offset && record.value.as_deref() == Some(&value[..]), "order {number}");
+        }
+    }
+}
+
+fn free_mib(home: &Home) -> u64 {
+    let disk = rustix::fs::statvfs(&home.data).unwrap();
+    (disk.f_bavail * disk.f_frsize) >> 20
+}
+
+fn wait_for_free_mib(home: &Home, mib: u64) {
+    wait_for("the space of `logs`", || (free_mib(home) >= mib).then_some(()));
+}
+
+/// Runs `case` with one node on ext4, XFS and btrfs. Many machines lack the last two.
+fn on_each_file_system(name: &str, logs_partitions: i32, case: impl Fn(&Home, &SmallDisk, &mut Writer)) {
+    let kinds: [&'static FileSystem; 3] = [&EXT4, &XFS, &BTRFS];
+    for kind in kinds {
+        let (mkfs, home) = (kind.mkfs[0], Home::new(name).small_journal().set("cores.shard_count", "1"));
+        let disk = match SmallDisk::mount(&home, DISK_BYTES, kind) {
+            Ok(disk) => disk,
+            Err(why) => {
+                // Only what is written to the stream directly is shown for a passing test.
+                let line = format!("SKIPPED, {name} with {mkfs}: {why}\n");
+                std::io::stderr().write_all(line.as_bytes()).unwrap();
+                continue;
+            }
+        };
+        println!("with {mkfs}");
+        let home = home.data_in(&disk.folder);
+        let node = home.start();
+        let mut writer = Writer::new(from_ref(&home), [1], logs_partitions);
+        case(&home, &disk, &mut writer);
+        writer.check_recovery(from_ref(&home));
+        assert!(node.stop().success());
+        disk.unmount();
+    }
+}
+
+#[test]
+fn producers_are_refused_at_the_floor_and_deleting_a_topic_admits_them_again() {
+    on_each_file_system("floor", 9, |home, _, writer| {
+        writer.fill_to_the_floor(from_ref(home));
+        assert!(free_mib(home) > 0, "the disk is not full");
+        writer.delete_logs(home);
+        wait_for_free_mib(home, 128);
+    });
+}
+
+#[test]
+fn deleting_a_topic_on_a_nearly_full_disk_refuses_no_producer() {
+    on_each_file_system("nearly-full", 3, |home, _, writer| {
+        wait_for("a nearly full disk", || writer.fill(|_| free_mib(home) < 64).ok());
+        wait_for("room above the floor", || writer.order(100).ok());
+        writer.delete_logs(home);
+        wait_for("the space of `logs`", || {
+            assert_eq!(writer.order(100), Ok(()), "{} MiB are free", free_mib(home));
+            (free_mib(home) >= 144).then_some(())
+        });
+    });
+}
+
+#[test]
+fn deleting_a_topic_frees_a_disk_that_another_program_has_filled() {
+    on_each_file_system("ballast", 9, |home, disk, writer| {
+        wait_for("160 MB of records", || writer.fill(|writer| writer.orders.len() >= 80).ok());
+        disk.fill("ballast");
+        writer.delete_logs(home);
+        wait_for_free_mib(home, 64);
+    });
+}
+
+#[test]
+fn three_nodes_at_their_floors_free_their_disks_and_get_in_sync_again() {
+    let mut fleet = Fleet::new("floors", 3);
+    let disks: Option<Vec<SmallDisk>> = fleet.homes.iter().map(|home| small_disk(home, 256 << 20)).collect();
+    let Some(disks) = disks else { return };
+    fleet.homes = fleet.homes.drain(..).zip(&disks).map(|(home, disk)| home.data_in(&disk.folder)).collect();
+    fleet.homes.iter_mut().for_each(|home| home.change("cores.shard_count", "2"));
+    let (nodes, homes) = (fleet.start(), &fleet.homes[..]);
+    wait_for_leader(&Vec::from_iter(homes));
+    let mut writer = Writer::new(homes, [1, 2, 3], 9);
+    writer.fill_to_the_floor(homes);
+    writer.delete_logs(&homes[0]);
+    homes.iter().for_each(|home| wait_for_free_mib(home, 80));
+    writer.check_recovery(homes);
+    wait_in_sync(homes[0].client, "orders", 1);
+    drop(nodes);
+    disks.iter().for_each(SmallDisk::unmount);
+}
