@@ -43,7 +43,7 @@ impl Storage {
             AdoptedReadStep::Checked(op, content) => return self.on_checked(op, content),
             AdoptedReadStep::Done(event) => event,
         };
-        if !matches!(event, DiskEvent::Read { .. }) {
+        if !matches!(event, DiskEvent::Read { .. } | DiskEvent::SpaceMeasured { .. }) {
             self.core.reader.on_written(now);
         }
         if event.op() >= OPS_FROM {
@@ -90,7 +90,7 @@ impl Storage {
     pub fn poll_op(&mut self, now: Instant, replicas: &dyn ReplicationStateSource) -> Option<DiskOp> {
         let op = self.poll_physical_op(now, replicas);
         if let Some(op) = &op
-            && !matches!(op, DiskOp::Read { .. })
+            && !matches!(op, DiskOp::Read { .. } | DiskOp::MeasureSpace { .. })
         {
             self.core.reader.on_write(now);
             self.core.space.on_written(op.allocated_bytes());

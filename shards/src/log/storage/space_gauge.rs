@@ -51,7 +51,7 @@ impl SpaceGauge {
 
     #[inline]
     pub fn on_written(&mut self, bytes: u64) {
-        if self.space.is_some() {
+        if self.space.is_some() && bytes > 0 {
             self.written_bytes += bytes;
             let is_spent = self.written_bytes > self.written_bytes_max;
             self.due = Some(if is_spent {

@@ -1,6 +1,7 @@
 //! Tests of copying the last segments out of adopted files.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::adoption::{adopted, even_logs, rebuild};
 use super::rig::{Rig, partition};
@@ -8,10 +9,11 @@ use crate::log::disk::FileName;
 
 /// Lets about `seconds` pass.
 fn idle(rig: &mut Rig, seconds: u64) {
-    for _ in 0..seconds * 10 {
-        rig.wait(100);
-        rig.settle();
+    let until = rig.now + Duration::from_secs(seconds);
+    while rig.now < until {
+        rig.tick(1000);
     }
+    rig.settle();
 }
 
 fn with_survivors(survivors: u32) -> Rig {

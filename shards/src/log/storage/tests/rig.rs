@@ -173,6 +173,13 @@ impl Rig {
         }
     }
 
+    /// Completes all disk operations, and then advances the clock to the next timer, or by `ms_max`.
+    pub fn tick(&mut self, ms_max: u64) {
+        self.settle();
+        let ms = self.storage.poll_timeout().map_or(ms_max, |at| (at - self.now).as_millis() as u64 + 1);
+        self.wait(ms.min(ms_max));
+    }
+
     /// Handles all events of the log, and issues its disk operations.
     pub fn drain(&mut self) {
         loop {

@@ -1,9 +1,10 @@
 //! Tests of a disk that fills, with ten logs that share their files. The rig plays the node, which keeps the reserve.
 
+use std::time::Duration;
+
 use super::adoption::adopted;
 use super::rig::{Rig, partition, small_config};
 use crate::batch::BatchBuilder;
-use crate::ids::Offset;
 use crate::log::journal::{AppendRefused, Urgency};
 use crate::log::storage::StorageConfig;
 
@@ -63,16 +64,21 @@ impl Node {
     }
 
     fn idle(&mut self, seconds: u64) {
-        for _ in 0..seconds * 50 {
-            self.rig.wait(20);
+        let until = self.rig.now + Duration::from_secs(seconds);
+        while self.rig.now < until {
+            self.rig.tick(200);
             self.settle();
             self.tend_reserve();
         }
     }
 
     fn crash(&mut self) {
-        // The journal may have had no room for the last records.
-        self.rig.crash(true);
+        self.rig.disk.crash(&mut self.rig.random, true);
+        self.recover();
+    }
+
+    fn recover(&mut self) {
+        self.rig.restart();
         self.rig.space.iter().for_each(|space| space.set_reserve_held(self.has_reserve));
         self.rig.recover();
         self.rig.check_recovered();
@@ -147,10 +153,11 @@ fn a_disk_that_was_filled_without_a_floor_is_freed_with_little_room() {
     node.fill(10, 0);
     node.keep_only(1);
     node.settle();
+    node.rig.disk.crash(&mut node.rig.random, false);
     // A start releases the small reserve of earlier releases.
     node.rig.disk.size = Some(node.rig.disk.used() + FILE_BYTES / 4);
     node.rig.measure_space();
-    node.crash();
+    node.recover();
     node.idle(40);
     node.assert_free_and_working();
 }
@@ -164,7 +171,7 @@ fn deleting_records_frees_a_full_disk_although_their_last_batches_cannot_be_move
     node.rig.append(0, 7000, Urgency::Sync).unwrap();
     node.settle();
     let (slot, before) = (node.rig.storage.slot(partition(0)).unwrap(), node.rig.disk.used());
-    let end: Offset = node.rig.storage.end(slot).unwrap();
+    let end = node.rig.storage.end(slot).unwrap();
     node.rig.advance_start(0, end);
     node.idle(1);
     assert!(node.rig.storage.stats().unmoved_bytes > 0 && node.rig.disk.used() < before / 2);
@@ -175,6 +182,7 @@ fn deleting_records_frees_a_full_disk_although_their_last_batches_cannot_be_move
 fn a_checkpoint_without_moves_does_not_count_as_a_wanted_one() {
     let mut node = Node::new(5, true);
     node.fill(10, 8 * FILE_BYTES as u64);
+    node.idle(15);
     node.keep_only(1);
     node.settle();
     node.rig.disk.size = Some(node.rig.disk.used());
