@@ -42,6 +42,7 @@ WORLDS = {
     "cluster": ("--scenario plain", 10_000),
     "aimed": ("--scenario aimed", 1000),
     "survivors": ("--scenario aimed --allow-loss", 1000),
+    "space": ("--scenario space", 200),
     "balancing": ("--scenario balancing", 200),
     "groups": ("--scenario groups", 4000),
     **{name: (f"--scenario {name}", 2000) for name in ("damage", "quorum", "users", "metadata", "producers")},

@@ -34,7 +34,7 @@ impl SimDisk {
         let inode = self.folders.find(FileName::Segment(segment)).ok_or(DiskError::Missing)?.borrow();
         let Some((_, shared)) = &inode.link else { return Ok((1, inode.len() as u64)) };
         let in_journal = self.journals.values().filter(|other| Rc::ptr_eq(other, shared)).count();
-        Ok(((self.links_of(shared).len() + in_journal) as u64, shared.borrow().len()))
+        Ok(((self.links_of(shared).len().max(1) + in_journal) as u64, shared.borrow().len()))
     }
 
     pub(super) fn is_linked(&self, file: FileNo) -> bool {

@@ -276,7 +276,9 @@ impl Evacuator {
         let DiskEvent::LinksCounted { result, .. } = event else { unreachable!("{event:?} counts no links") };
         let generation = round.uncounted.pop().expect("it stays until it is counted");
         let file = self.files.get_mut(&generation).expect("the survey has found it");
-        (file.links, file.file_bytes) = result.unwrap_or_default();
+        // Segments may have been removed since the survey. The next one sees that.
+        (file.links, file.file_bytes) =
+            result.map_or((0, 0), |(links, bytes)| (links.max(file.names), bytes));
         self.queue_if_counted(core, &mut round);
         self.round = Some(round);
     }
