@@ -397,17 +397,6 @@ pub enum DiskOp {
     },
 }
 
-impl DiskOp {
-    /// Returns how much of the disk's free space the operation may take.
-    pub(super) fn allocated_bytes(&self) -> u64 {
-        match self {
-            Self::Prepare { size, .. } | Self::Allocate { size, .. } => *size,
-            Self::Put { parts, .. } => parts.iter().map(|part| part.len() as u64).sum(),
-            _ => 0,
-        }
-    }
-}
-
 /// The bulk that a disk is given at a time beside small durable appends, until a better figure is known.
 pub(crate) const DISK_WINDOW_BYTES: usize = 256 * 1024;
 

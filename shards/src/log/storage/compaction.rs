@@ -283,7 +283,7 @@ impl Compactor {
     fn poll(&mut self, core: &mut StorageCore, agenda: &mut Agenda, scrubber: &mut Scrubber) {
         let Some(job) = &mut self.job else { return };
         if let Some(op) = job.cleaning.poll_op(&mut || core.io.next_op().with_purpose(DiskPurpose::Check)) {
-            core.io.push(op);
+            core.io.push(core.space.count(op));
         }
         if job.cleaning.outcome().is_none() {
             return;

@@ -188,7 +188,7 @@ impl StorageCore {
             }
             _ => DiskPurpose::Background,
         };
-        self.io.issue(what, purpose, op);
+        self.io.issue(what, purpose, |number| self.space.count(op(number)));
     }
 
     /// Pauses all writes to segments for [`NO_SPACE_RETRY`], because the disk

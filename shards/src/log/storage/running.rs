@@ -13,7 +13,7 @@ use super::recovery::{RecoveryOutcome, StorageRecovery};
 use super::retention::NewStart;
 use super::space::SpaceLevel;
 use super::task::{FileChangeEffect, LogTask};
-use super::writes::MoveLimits;
+use super::writes::{MoveLimits, PUT_BYTES_MAX};
 use super::{RecoverySource, RepairEvent, ReplicationStateSource, Storage, StorageEvent, compaction, mover};
 use crate::handoff::{DisputedLog, ShardPlacements};
 use crate::log::adopted::AdoptedReadStep;
@@ -93,7 +93,6 @@ impl Storage {
             && !matches!(op, DiskOp::Read { .. } | DiskOp::MeasureSpace { .. })
         {
             self.core.reader.on_write(now);
-            self.core.space.on_written(op.allocated_bytes());
         }
         op
     }
@@ -180,8 +179,8 @@ impl Storage {
             };
             // The journal takes the last room only to begin, and to record a deletion.
             let is_vital = journal.stats().files < 2 || !self.removals.unjournaled_drops().is_empty();
-            if is_vital || self.core.space.has_room_for_journal(size) {
-                return Some(next);
+            if is_vital || self.core.space.has_room_for(size) {
+                return Some(self.core.space.count(next));
             }
             self.core.space.measure_soon();
             journal.handle(now, DiskEvent::Prepared { op, result: Err(DiskError::NoSpace) });
@@ -497,6 +496,11 @@ impl Storage {
         };
         if log.is_last_segment_active && matches!(log.index, IndexState::Unknown) {
             return mover::begin_load_index(&mut self.core, &mut self.agenda, slot);
+        }
+        if self.core.is_running() && !self.core.space.has_room_for(log.unmoved_bytes.min(PUT_BYTES_MAX)) {
+            self.core.on_no_space(&partition);
+            self.agenda.moves.park(&mut self.core, slot);
+            return false;
         }
         let arrived_ms = self.core.wall_ms_at(log.tail[log.tail_moved].arrived);
         mover::begin_move(&mut self.core, &mut self.agenda, slot, MoveLimits { flushed: upto, arrived_ms });

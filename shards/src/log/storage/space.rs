@@ -37,6 +37,9 @@ pub(super) struct SharedSpace {
     pub floor_bytes: u64,
     pub reserve_bytes: u64,
     pub slack_bytes: u64,
+    /// What all shards have ever allocated, and what that sum would be on a full disk by the latest measurement.
+    pub allocated_bytes: AtomicU64,
+    pub allocated_bytes_max: AtomicU64,
     /// The records of all shards that are still to be written to segments.
     pub unmoved_bytes: AtomicU64,
     pub dead_bytes: AtomicU64,
@@ -66,6 +69,7 @@ impl DiskSpace {
             floor_bytes: floor_bytes.unwrap_or(needed_bytes.min(disk_bytes / 8)),
             reserve_bytes: journal_file_bytes.min(disk_bytes / 16),
             slack_bytes,
+            allocated_bytes_max: u64::MAX.into(),
             ..SharedSpace::default()
         }))
     }
@@ -110,6 +114,11 @@ impl DiskSpace {
 }
 
 impl SharedSpace {
+    /// Returns the latest measurement of any shard, less what all have allocated since.
+    pub fn free_bytes(&self) -> u64 {
+        self.allocated_bytes_max.load(Relaxed).saturating_sub(self.allocated_bytes.load(Relaxed))
+    }
+
     /// Returns what is free beside the room of a missing reserve.
     pub fn room_bytes(&self, free_bytes: u64) -> u64 {
         free_bytes.saturating_sub(if self.lacks_reserve.load(Relaxed) { self.reserve_bytes } else { 0 })

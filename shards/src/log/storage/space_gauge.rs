@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::space::{DiskSpace, SharedSpace, SpaceLevel};
-use crate::log::disk::DiskError;
+use crate::log::disk::{DiskError, DiskOp};
 use crate::time::Instant;
 
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
@@ -15,8 +15,9 @@ const MEASURE_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct SpaceGauge {
     space: Option<DiskSpace>,
     level: SpaceLevel,
-    free_bytes: u64,
+    /// When the last measurement began, and what the node had allocated by then.
     measured_at: Instant,
+    allocated_bytes: u64,
     due: Option<Instant>,
     is_measuring: bool,
     /// What was appended and written since the last measurement began, and how much of that calls for the next.
@@ -30,7 +31,7 @@ pub(super) struct SpaceGauge {
 
 impl SpaceGauge {
     pub fn new(space: DiskSpace) -> Self {
-        Self { space: Some(space), free_bytes: u64::MAX, due: Some(Instant::ZERO), ..Self::default() }
+        Self { space: Some(space), due: Some(Instant::ZERO), ..Self::default() }
     }
 
     fn shared(&self) -> Option<&SharedSpace> {
@@ -45,13 +46,23 @@ impl SpaceGauge {
         self.level >= SpaceLevel::Tight
     }
 
-    fn free_bytes(&self) -> u64 {
-        self.free_bytes.saturating_sub(self.written_bytes)
+    /// Counts what `op` takes of the free space, and returns it.
+    pub fn count(&mut self, op: DiskOp) -> DiskOp {
+        let bytes = match &op {
+            DiskOp::Prepare { size, .. } | DiskOp::Allocate { size, .. } => *size,
+            DiskOp::Put { parts, .. } => parts.iter().map(|part| part.len() as u64).sum(),
+            _ => return op,
+        };
+        if let Some(shared) = self.shared() {
+            shared.allocated_bytes.fetch_add(bytes, Relaxed);
+            self.on_written(bytes);
+        }
+        op
     }
 
     #[inline]
     pub fn on_written(&mut self, bytes: u64) {
-        if self.space.is_some() && bytes > 0 {
+        if self.space.is_some() {
             self.written_bytes += bytes;
             let is_spent = self.written_bytes > self.written_bytes_max;
             self.due = Some(if is_spent {
@@ -80,7 +91,7 @@ impl SpaceGauge {
         }
         let is_due = self.due().is_some_and(|due| due <= now);
         if is_due {
-            (self.free_bytes, self.written_bytes) = (self.free_bytes(), 0);
+            (self.allocated_bytes, self.written_bytes) = (shared.allocated_bytes.load(Relaxed), 0);
             (self.is_measuring, self.due, self.measured_at) = (true, None, now);
         }
         is_due
@@ -91,26 +102,24 @@ impl SpaceGauge {
         assert!(std::mem::take(&mut self.is_measuring), "one measurement at a time");
         let DiskSpace(shared) = self.space.as_ref().expect("only a shard with a floor measures");
         // If the file system does not tell, writes find out.
-        self.free_bytes = result.unwrap_or(u64::MAX);
-        let (before, level) = (self.level, shared.level(self.free_bytes, self.level));
+        let free_bytes = result.unwrap_or(u64::MAX);
+        shared.allocated_bytes_max.store(self.allocated_bytes.saturating_add(free_bytes), Relaxed);
+        let (before, level) = (self.level, shared.level(free_bytes, self.level));
         self.level = level;
-        let above_floor = shared.spare_bytes(self.free_bytes).saturating_sub(shared.floor_bytes);
+        let above_floor = shared.spare_bytes(free_bytes).saturating_sub(shared.floor_bytes);
         self.written_bytes_max = (above_floor / 8).max(shared.slack_bytes / 4) / shared.shards;
         if level >= SpaceLevel::Tight {
             self.due.get_or_insert(self.measured_at + MEASURE_EVERY);
         }
         match (before >= SpaceLevel::BelowFloor, level >= SpaceLevel::BelowFloor) {
             (false, true) if shared.shards_below_floor.fetch_add(1, Relaxed) == 0 => tracing::error!(
-                free_bytes = self.free_bytes,
+                free_bytes,
                 floor_bytes = shared.floor_bytes,
                 "disk full: producers are refused below the floor of free space (`storage.free_bytes_min`); delete a \
                  topic, lower a retention or enlarge the disk"
             ),
             (true, false) if shared.shards_below_floor.fetch_sub(1, Relaxed) == 1 => {
-                tracing::info!(
-                    free_bytes = self.free_bytes,
-                    "disk no longer full: producers are served again"
-                )
+                tracing::info!(free_bytes, "disk no longer full: producers are served again")
             }
             _ => {}
         }
@@ -121,13 +130,14 @@ impl SpaceGauge {
     pub fn has_room_above_floor(&self, bytes: u64) -> bool {
         self.level < SpaceLevel::BelowFloor
             && self.shared().is_none_or(|shared| {
-                shared.spare_bytes(self.free_bytes()) >= shared.floor_bytes.saturating_add(bytes)
+                shared.spare_bytes(shared.free_bytes()) >= shared.floor_bytes.saturating_add(bytes)
             })
     }
 
-    /// Whether a journal file of `bytes` leaves the room that freeing needs.
-    pub fn has_room_for_journal(&self, bytes: u64) -> bool {
-        self.shared().is_none_or(|shared| shared.room_bytes(self.free_bytes()) >= bytes + shared.slack_bytes)
+    /// Whether a journal file or a move of `bytes` leaves the room that freeing needs.
+    pub fn has_room_for(&self, bytes: u64) -> bool {
+        self.shared()
+            .is_none_or(|shared| shared.room_bytes(shared.free_bytes()) >= bytes + shared.slack_bytes)
     }
 
     /// Returns how much is missing for an evacuation of `bytes` and its checkpoint. The copy must leave room for the
@@ -135,7 +145,7 @@ impl SpaceGauge {
     pub fn bytes_missing_to_evacuate(&self, bytes: u64, foreign: u64, links: u64) -> u64 {
         let Some(shared) = self.shared() else { return 0 };
         (bytes + shared.slack_bytes / 4 + shared.reserve_bytes * foreign / links)
-            .saturating_sub(self.free_bytes())
+            .saturating_sub(shared.free_bytes())
     }
 
     /// Asks the node to remove its reserve, if that makes up for `missing_bytes`.

@@ -16,7 +16,7 @@ use crate::log::segment::index::NO_TIMESTAMP;
 /// Batches smaller than this are copied into a shared write buffer. All others are written without a copy.
 const PART_BYTES_MIN: usize = 4096;
 /// Largest size of one write, in bytes, unless a single batch is larger.
-const PUT_BYTES_MAX: u64 = 4 * 1024 * 1024;
+pub(super) const PUT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A write takes no further batch once this many bytes were copied for it, because that holds up the shard.
 const COPIED_BYTES_MAX: usize = 256 * 1024;
 /// Number of pending index entries that triggers an index write. Closing the segment also writes the pending entries.
