@@ -36,6 +36,7 @@ impl Storage {
         if self.core.is_over() {
             return;
         }
+        self.core.space.on_completed(event.op());
         let checked_len =
             self.core.io.checked.take().filter(|(op, _)| *op == event.op()).map_or(0, |(_, len)| len);
         let event = match self.core.io.translate_back(event, checked_len, self.core.wall_ms()) {

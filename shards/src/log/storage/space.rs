@@ -40,6 +40,8 @@ pub(super) struct SharedSpace {
     /// What all shards have ever allocated, and what that sum would be on a full disk by the latest measurement.
     pub allocated_bytes: AtomicU64,
     pub allocated_bytes_max: AtomicU64,
+    /// The part of `allocated_bytes` whose operations have ended, so that a measurement sees it.
+    pub completed_bytes: AtomicU64,
     /// The records of all shards that are still to be written to segments.
     pub unmoved_bytes: AtomicU64,
     pub dead_bytes: AtomicU64,

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::space::{DiskSpace, SharedSpace, SpaceLevel};
-use crate::log::disk::{DiskError, DiskOp};
+use crate::log::disk::{DiskError, DiskOp, OpNo};
 use crate::time::Instant;
 
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
@@ -15,9 +15,11 @@ const MEASURE_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct SpaceGauge {
     space: Option<DiskSpace>,
     level: SpaceLevel,
-    /// When the last measurement began, and what the node had allocated by then.
+    /// When the last measurement began, and the allocations that the node had completed by then.
     measured_at: Instant,
-    allocated_bytes: u64,
+    completed_bytes: u64,
+    /// The operations in flight that allocate, with their sizes.
+    allocating: Vec<(OpNo, u64)>,
     due: Option<Instant>,
     is_measuring: bool,
     /// What was appended and written since the last measurement began, and how much of that calls for the next.
@@ -48,16 +50,25 @@ impl SpaceGauge {
 
     /// Counts what `op` takes of the free space, and returns it.
     pub fn count(&mut self, op: DiskOp) -> DiskOp {
-        let bytes = match &op {
-            DiskOp::Prepare { size, .. } | DiskOp::Allocate { size, .. } => *size,
-            DiskOp::Put { parts, .. } => parts.iter().map(|part| part.len() as u64).sum(),
+        let (number, bytes) = match &op {
+            DiskOp::Prepare { op, size, .. } | DiskOp::Allocate { op, size, .. } => (*op, *size),
+            DiskOp::Put { op, parts, .. } => (*op, parts.iter().map(|part| part.len() as u64).sum()),
             _ => return op,
         };
         if let Some(shared) = self.shared() {
             shared.allocated_bytes.fetch_add(bytes, Relaxed);
+            self.allocating.push((number, bytes));
             self.on_written(bytes);
         }
         op
+    }
+
+    #[inline]
+    pub fn on_completed(&mut self, op: OpNo) {
+        if let Some(at) = self.allocating.iter().position(|&(number, _)| number == op) {
+            let (_, bytes) = self.allocating.swap_remove(at);
+            self.shared().expect("the operation was counted there").completed_bytes.fetch_add(bytes, Relaxed);
+        }
     }
 
     #[inline]
@@ -91,7 +102,7 @@ impl SpaceGauge {
         }
         let is_due = self.due().is_some_and(|due| due <= now);
         if is_due {
-            (self.allocated_bytes, self.written_bytes) = (shared.allocated_bytes.load(Relaxed), 0);
+            (self.completed_bytes, self.written_bytes) = (shared.completed_bytes.load(Relaxed), 0);
             (self.is_measuring, self.due, self.measured_at) = (true, None, now);
         }
         is_due
@@ -103,7 +114,7 @@ impl SpaceGauge {
         let DiskSpace(shared) = self.space.as_ref().expect("only a shard with a floor measures");
         // If the file system does not tell, writes find out.
         let free_bytes = result.unwrap_or(u64::MAX);
-        shared.allocated_bytes_max.store(self.allocated_bytes.saturating_add(free_bytes), Relaxed);
+        shared.allocated_bytes_max.store(self.completed_bytes.saturating_add(free_bytes), Relaxed);
         let (before, level) = (self.level, shared.level(free_bytes, self.level));
         self.level = level;
         let above_floor = shared.spare_bytes(free_bytes).saturating_sub(shared.floor_bytes);
