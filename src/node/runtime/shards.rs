@@ -31,6 +31,8 @@ const IN_FLIGHT_MAX: usize = 256;
 const REMOTE_OPS_MAX: usize = 65_536;
 /// The bulk that one turn of a shard's loop appends. Checking and copying it takes about a quarter of a millisecond.
 const TURN_BYTES: usize = 512 << 10;
+/// What the metadata's preallocated files and the reserve for a start take. It matters on a tiny disk.
+const METADATA_BYTES: u64 = 40 << 20;
 const HISTORIES: Histories<Arc<Image>> = Histories {
     of: |view, partition| view.tiered(partition),
     changed: |old, new| new.histories_changed_since(old),
@@ -40,7 +42,8 @@ const HISTORIES: Histories<Arc<Image>> = Histories {
 pub(super) fn disk_space(config: &Config, shards: u16, data_dir: &DataDir) -> DiskSpace {
     let disk_bytes = data_dir.disk_bytes();
     let fitted = config.storage.fitted(shards.into(), disk_bytes);
-    DiskSpace::new(shards, fitted.journal_file_bytes, disk_bytes, config.storage.free_bytes_min)
+    let for_logs = disk_bytes.map(|bytes| bytes.saturating_sub(METADATA_BYTES).max(bytes / 4));
+    DiskSpace::new(shards, fitted.journal_file_bytes, for_logs, config.storage.free_bytes_min)
 }
 
 pub(super) fn shard_setups(

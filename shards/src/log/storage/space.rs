@@ -63,7 +63,7 @@ impl DiskSpace {
     ) -> Self {
         assert!(shards > 0, "a node has a shard");
         let (shards, disk_bytes) = (u64::from(shards), disk_bytes.unwrap_or(u64::MAX));
-        let slack_bytes = SLACK_BYTES_MAX.min(journal_file_bytes / 2);
+        let slack_bytes = SLACK_BYTES_MAX.min(journal_file_bytes / 2).min(disk_bytes / 16);
         let needed_bytes = (shards + 1) * journal_file_bytes + slack_bytes;
         Self(Arc::new(SharedSpace {
             shards,
