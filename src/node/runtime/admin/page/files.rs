@@ -47,7 +47,9 @@ pub(super) fn measure(data_dir: &Path) -> FileFigures {
     for entry in std::fs::read_dir(data_dir).into_iter().flatten().flatten() {
         let sum = match entry.file_name().to_str() {
             Some(name) if name.starts_with("journal-") => &mut figures.journal_bytes,
-            Some(crate::raft::FOLDER | crate::store::FILE_NAME) => &mut figures.metadata_bytes,
+            Some(name) if name == crate::raft::FOLDER || name.starts_with(crate::store::FILE_NAME) => {
+                &mut figures.metadata_bytes
+            }
             _ => continue,
         };
         let path = entry.path();
