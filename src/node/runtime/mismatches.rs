@@ -118,6 +118,10 @@ struct UnservedReplicas<'a> {
 }
 
 fn unserved(image: &Image) -> Vec<Mismatch> {
+    // The controller is about to raise the feature level, which ends such a difference.
+    if image.awaits_unequal_batch_limits() {
+        return Vec::new();
+    }
     // Nearly all nodes are alike, so each topic is checked against one node of each kind.
     let mut alike: BTreeMap<_, Vec<NodeId>> = BTreeMap::new();
     for &node in image.nodes.keys() {
