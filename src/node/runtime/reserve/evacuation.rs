@@ -22,6 +22,9 @@ use crate::runtime::data_dir::{EVACUATION_RESERVE, PARTITIONS};
 /// A quota can refuse the file for good while space seems to be free. Each refusal is logged.
 const ERROR_PAUSE: Duration = Duration::from_secs(60);
 
+/// Less free space may not be enough for the metadata's writes at a start.
+const START_BYTES: u64 = 1 << 20;
+
 /// The control core owns it, and leaves the file to other threads.
 pub(super) struct EvacuationReserve {
     file: Arc<EvacuationFile>,
@@ -30,10 +33,11 @@ pub(super) struct EvacuationReserve {
 }
 
 impl EvacuationReserve {
-    /// Makes the file if there is room and that takes no writing.
+    /// Makes the file if there is room and that takes no writing. Releases it if the start has no other room.
     pub fn prepare(data_dir: &Path, space: &DiskSpace) -> Self {
         let file = EvacuationFile::find(data_dir, space);
-        file.report(file.refill(false));
+        let is_full = free_bytes(data_dir).is_ok_and(|free| free < START_BYTES) && file.folder == data_dir;
+        file.report(if is_full { file.release() } else { file.refill(false) });
         Self { file: Arc::new(file), work: None, due: Instant::ZERO }
     }
 
@@ -108,9 +112,7 @@ impl EvacuationFile {
         self.set_held(false);
         if self.path.exists() {
             remove_and_wait(&self.folder, &self.path)?;
-            highwater_base::info!(
-                "disk full: released the reserve, to copy live records out of files with deleted ones"
-            );
+            highwater_base::info!("disk full: released the reserve that is kept for freeing space");
         }
         Ok(())
     }
