@@ -31,6 +31,7 @@ const DELAY_PER_FOREIGN_FILE: Duration = Duration::from_millis(10);
 const EXPIRES_SOON_MS: u64 = 60_000;
 /// The number of logs and segments that a survey visits between two pauses.
 const VISITS_PER_STEP: usize = 4096;
+const WARN_EVERY: Duration = Duration::from_secs(60);
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -48,6 +49,7 @@ pub(super) struct Evacuator {
     /// The number and size of those segments.
     surveyed: (u64, u64),
     delay: Duration,
+    next_warning_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -327,6 +329,13 @@ impl Evacuator {
             round.queue.pop();
         } else if missing_bytes > 0 {
             core.space.want_reserve(missing_bytes);
+            if core.now >= self.next_warning_at {
+                self.next_warning_at = core.now + WARN_EVERY;
+                tracing::warn!(
+                    shard = %core.config.journal.shard, missing_bytes,
+                    "disk full: no room to free deleted records; if this repeats, free or add the missing bytes"
+                );
+            }
             round.queue.clear();
         } else if core.space.try_begin_evacuation() {
             round.queue.pop();

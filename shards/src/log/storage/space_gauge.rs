@@ -125,9 +125,11 @@ impl SpaceGauge {
         match (before >= SpaceLevel::BelowFloor, level >= SpaceLevel::BelowFloor) {
             (false, true) if shared.shards_below_floor.fetch_add(1, Relaxed) == 0 => tracing::error!(
                 free_bytes,
+                promised_bytes = free_bytes - shared.spare_bytes(free_bytes),
                 floor_bytes = shared.floor_bytes,
-                "disk full: producers are refused below the floor of free space (`storage.free_bytes_min`); delete a \
-                 topic, lower a retention or enlarge the disk"
+                "disk full: producers are refused, because the free space less what is promised to accepted records \
+                 and the reserve is below the floor (`storage.free_bytes_min`); delete a topic, \
+                 lower a retention or enlarge the disk"
             ),
             (true, false) if shared.shards_below_floor.fetch_sub(1, Relaxed) == 1 => {
                 tracing::info!(free_bytes, "disk no longer full: producers are served again")
