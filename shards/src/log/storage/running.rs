@@ -170,6 +170,8 @@ impl Storage {
     fn poll_journal_op(&mut self, now: Instant) -> Option<DiskOp> {
         let is_behind =
             !self.core.is_running() && self.backlog.unmoved_bytes() > self.core.config.unmoved_bytes_max;
+        // The journal takes the last room only to begin, to stop, and to record a deletion.
+        let is_vital = self.core.is_stopping() || !self.removals.unjournaled_drops().is_empty();
         let is_moving = self.agenda.moves.tasks_in_flight() > 0;
         let journal = self.core.journal.as_mut()?;
         journal.pause_replay(is_behind && is_moving);
@@ -178,9 +180,7 @@ impl Storage {
             let (DiskOp::Prepare { op, size, .. } | DiskOp::Allocate { op, size, .. }) = next else {
                 return Some(next);
             };
-            // The journal takes the last room only to begin, and to record a deletion.
-            let is_vital = journal.stats().files < 2 || !self.removals.unjournaled_drops().is_empty();
-            if is_vital || self.core.space.has_room_for(size) {
+            if is_vital || journal.stats().files < 2 || self.core.space.has_room_for(size) {
                 return Some(self.core.space.count(next));
             }
             self.core.space.measure_soon();

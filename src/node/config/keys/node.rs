@@ -163,9 +163,9 @@ pub(super) const KEYS: &[ConfigKey] = &[
         Or("auto", size(0, 16384 * GIB, 1)),
         |c| c.storage.free_bytes_min,
         [
-            "The floor: with less free disk space, producers are refused, while deletions, retention and internal topics go on.",
-            "`auto`: what the node needs to free space, which is a journal file for each shard, one more and 4MiB, but at most an",
-            "eighth of the disk.",
+            "The floor: with less free disk space, producers are refused, while deletions, retention and internal topics",
+            "go on. `auto`: what the node needs to free space, which is a journal file for each shard, one more and 4MiB,",
+            "but at most an eighth of the disk.",
         ]
     ),
     key!(
