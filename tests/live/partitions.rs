@@ -71,6 +71,15 @@ impl Fleet {
         (leader, [others[0], others[1]])
     }
 
+    /// Like [`Self::roles`], with the term of that leader. A busy machine can cause an election between two questions.
+    fn roles_and_term(&self) -> (usize, [usize; 2], u64) {
+        wait_for("a leader that names itself", || {
+            let (led, others) = self.roles();
+            let (named, term) = leader(self.home(led))?;
+            (usize::try_from(named) == Ok(led)).then_some((led, others, term))
+        })
+    }
+
     fn term(&self, node: usize) -> u64 {
         leader(self.home(node)).expect("it knows a leader").1
     }
@@ -169,8 +178,7 @@ fn tell(text: &str) {
 #[test]
 fn a_leader_that_is_cut_off_refuses_changes_while_the_others_go_on() {
     let Some(mut fleet) = Fleet::start("minority-cut") else { return };
-    let (old, [one, other]) = fleet.roles();
-    let term = fleet.term(old);
+    let (old, [one, other], term) = fleet.roles_and_term();
     fleet.network.cut(old, one);
     fleet.network.cut(old, other);
     let took = fleet.make(one, "by-the-majority");
@@ -280,8 +288,7 @@ fn a_leader_that_reaches_only_one_follower_does_not_stall_the_cluster() {
 fn a_leader_that_hears_nobody_or_is_heard_by_nobody_is_replaced() {
     let Some(mut fleet) = Fleet::start("one-way") else { return };
     for hears in [false, true] {
-        let (led, others) = fleet.roles();
-        let term = fleet.term(led);
+        let (led, others, term) = fleet.roles_and_term();
         for other in others {
             match hears {
                 true => fleet.network.drop_between(led, other),

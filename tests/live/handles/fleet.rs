@@ -59,7 +59,7 @@ impl Mixed {
         config.cluster.cluster_addr = addresses[OWN - 1].parse().unwrap();
         config.cluster.seeds = addresses.iter().filter_map(|address| HostPort::parse(address)).collect();
         config.cluster.balancer.mode = Some(BalanceMode::Advise);
-        // A node that differs from the others in its largest batch gets no replicas.
+        // A node that differs from the others in its largest batch would raise the feature level.
         config.storage.journal_file_bytes = 5 << 20;
         config.security.cluster_secret = Secret::new(b"a secret of the live tests");
         let engine = Engine::start(extend(config)).unwrap();
