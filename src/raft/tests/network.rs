@@ -183,6 +183,7 @@ fn a_lost_answer_to_a_snapshot_does_not_hold_a_node_up() {
 }
 
 #[test]
+#[expect(clippy::await_holding_lock, reason = "only a worker's thread waits for the lock")]
 fn who_sends_a_part_of_a_snapshot_again_is_told_that_it_is_being_stored() {
     run(async || {
         let world = World::of_three(3).await;
@@ -203,9 +204,13 @@ fn who_sends_a_part_of_a_snapshot_again_is_told_that_it_is_being_stored() {
             world.raft(follower).on_call(call);
             async move { wire::decode_answer::<wire::Chunk>(SNAPSHOT_CHUNK, &answer.await.unwrap().unwrap()) }
         };
-        let answers = join_all([ask(1), ask(1), ask(2)]).await;
-        let answers: Vec<_> = answers.into_iter().map(Result::unwrap).collect();
-        assert_eq!(answers, [Next(60), Working, Busy]);
+        // Otherwise the worker's thread can store the first part before the second is looked at.
+        let held = world.nodes[&follower].creation.write().unwrap();
+        let first = ask(1);
+        assert_eq!(ask(1).await.unwrap(), Working);
+        assert_eq!(ask(2).await.unwrap(), Busy);
+        drop(held);
+        assert_eq!(first.await.unwrap(), Next(60));
         world.end().await;
     });
 }

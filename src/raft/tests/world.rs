@@ -208,6 +208,8 @@ pub(super) struct Node {
     pub folder: PathBuf,
     /// Whether there is no space for snapshots.
     pub full: Arc<AtomicBool>,
+    /// Whoever holds this for writing keeps the files of snapshots from being created.
+    pub creation: Arc<RwLock<()>>,
     pub incarnation: u64,
     pub raft: Option<Raft>,
     pub seen: Rc<RefCell<ObservedState>>,
@@ -222,6 +224,7 @@ impl Node {
             records: self.records.clone(),
             journal: self.journal.clone(),
             full: Arc::clone(&self.full),
+            creation: Arc::clone(&self.creation),
         })
     }
 }
@@ -231,6 +234,7 @@ impl Node {
 struct HybridFolder {
     /// Whether there is no space for snapshots.
     full: Arc<AtomicBool>,
+    creation: Arc<RwLock<()>>,
     pub files: FsFolder,
     pub disk: MemoryDisk,
     pub records: MemoryDisk,
@@ -263,6 +267,7 @@ impl Folder for HybridFolder {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
+        drop(self.creation.read().unwrap());
         if self.full.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -393,6 +398,7 @@ impl World {
             disk,
             folder,
             full: Arc::default(),
+            creation: Arc::default(),
             incarnation: 0,
             raft: None,
             seen: Rc::default(),
