@@ -51,13 +51,17 @@ impl Group {
 }
 
 /// Retries an operation that fails for lack of a leader, which can happen when the test machine stalls.
-fn retry_while_disk_full<T>(operation: impl Fn() -> Pending<T>) -> T {
-    let mut outcomes = (0..10).map(|_| operation().wait());
+fn retry_without_leader<T>(operation: impl Fn() -> Pending<T>) -> T {
+    let mut outcomes = (0..12).map(|attempt| {
+        // A leader whose lease has run out refuses a change of members at once, until it hears a majority again.
+        std::thread::park_timeout(Duration::from_millis(200) * attempt);
+        operation().wait()
+    });
     outcomes.find(|outcome| !outcome.as_ref().is_err_and(Error::is_retriable)).unwrap().unwrap()
 }
 
 fn items(member: &Store<List>) -> Vec<String> {
-    retry_while_disk_full(|| member.read(|list| list.0.clone()))
+    retry_without_leader(|| member.read(|list| list.0.clone()))
 }
 
 fn leader(members: &[Store<List>]) -> usize {
@@ -102,13 +106,13 @@ fn a_snapshot_brings_the_state_to_a_new_member_and_back_after_a_restart() {
     let first = start(0);
     let mut count = 0;
     while first.status().wait().unwrap().purged.is_none() {
-        count = retry_while_disk_full(|| first.propose(&count.to_string()));
+        count = retry_without_leader(|| first.propose(&count.to_string()));
     }
     first.shutdown().wait().unwrap();
     let members = [start(0), start(3)];
     assert_eq!(items(&members[0]).len(), count);
     let changed = members[1].watch(0);
-    retry_while_disk_full(|| members[0].add_member(NodeId(3), group.address(3)));
+    retry_without_leader(|| members[0].add_member(NodeId(3), group.address(3)));
     assert!(changed.wait().unwrap() > 0);
     assert_eq!(items(&members[1]), items(&members[0]));
     assert_eq!(members[1].read_local(|list| list.0.len()).wait(), Ok(count));
@@ -120,7 +124,7 @@ fn a_snapshot_brings_the_state_to_a_new_member_and_back_after_a_restart() {
 fn a_founder_that_lost_its_disk_is_refused_and_can_be_replaced() {
     let group = Group::new("lost", 3);
     let mut members: Vec<_> = (0..3).map(|node| group.start(node)).collect();
-    retry_while_disk_full(|| members[2].propose(&"kept".into()));
+    retry_without_leader(|| members[2].propose(&"kept".into()));
     members.iter().for_each(|member| assert_eq!(items(member), ["kept"]));
     members.remove(2).shutdown().wait().unwrap();
     std::fs::remove_dir_all(group.folder.join("2")).unwrap();
@@ -128,9 +132,9 @@ fn a_founder_that_lost_its_disk_is_refused_and_can_be_replaced() {
     let why = refused.propose(&"lost".into()).wait().unwrap_err().to_string();
     assert!(why.contains("the folder of its member 2 is empty"), "{why}");
 
-    retry_while_disk_full(|| members[leader(&members)].remove_member(NodeId(2)));
+    retry_without_leader(|| members[leader(&members)].remove_member(NodeId(2)));
     members.push(group.start(3));
-    retry_while_disk_full(|| members[leader(&members)].add_member(NodeId(3), group.address(3)));
+    retry_without_leader(|| members[leader(&members)].add_member(NodeId(3), group.address(3)));
     assert_eq!(items(&members[2]), ["kept"]);
     group.end(members);
 }

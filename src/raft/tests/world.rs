@@ -95,6 +95,8 @@ pub(super) struct Hub(pub Rc<RefCell<HubState>>);
 
 pub(super) struct HubState {
     pub running: BTreeMap<NodeId, Raft>,
+    /// The nodes that are being stopped. They take no calls, but their last writes still keep time from jumping.
+    stopping: BTreeMap<NodeId, Raft>,
     /// For each pair in this set, messages from the first node to the second are lost.
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// How many of every 1000 calls are lost. Answers are lost at the same rate.
@@ -344,6 +346,7 @@ impl World {
         let _ = std::fs::remove_dir_all(&root);
         let hub = Hub(Rc::new(RefCell::new(HubState {
             running: BTreeMap::new(),
+            stopping: BTreeMap::new(),
             cut: BTreeSet::new(),
             lost: 0,
             lost_answers: 0,
@@ -361,6 +364,7 @@ impl World {
                     let hub = busy.0.borrow();
                     hub.running
                         .iter()
+                        .chain(&hub.stopping)
                         .any(|(node, raft)| hub.stalled != Some(*node) && raft.0.log.is_writing())
                 };
                 match writing {
@@ -438,7 +442,9 @@ impl World {
             self.cut(node, other);
         }
         let raft = self.nodes.get_mut(&node).unwrap().raft.take().expect("it runs");
+        self.hub.0.borrow_mut().stopping.insert(node, raft.clone());
         raft.shutdown().await;
+        self.hub.0.borrow_mut().stopping.remove(&node);
         drop(raft);
         // The group's tasks release what they hold only when they have ended.
         sleep(Duration::from_millis(50)).await;
