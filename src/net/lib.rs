@@ -24,7 +24,10 @@
 //!         let (node, disk) = (NodeId(id), DiskId(id.into()));
 //!         let me = PeerIdentity { node, disk, cluster: None, incarnation: Incarnation(1), version: VERSION };
 //!         let secret = Secret::new(b"16 bytes or more of secret");
-//!         secret.map(|secret| Peers::start_with(Config::default(), Options::default(), secret, me, listener))
+//!         let config = Config::default();
+//! #       let long = Duration::from_secs(60);
+//! #       let config = Config { connect_timeout: long, handshake_timeout: long, silence_max: long, ..config };
+//!         secret.map(|secret| Peers::start_with(config, Options::default(), secret, me, listener))
 //!     };
 //!     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
 //!     let at = Endpoint { host: "127.0.0.1".into(), port: listener.local_addr()?.port() };

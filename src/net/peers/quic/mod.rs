@@ -22,7 +22,10 @@
 //!     let start = |id: u32, listener| {
 //!         let me = PeerIdentity { node: NodeId(id), disk: DiskId(id.into()), cluster: None, incarnation: Incarnation(1), version: VERSION };
 //!         let secret = Secret::new(b"16 bytes or more of secret")?;
-//!         let (peers, calls) = Peers::start_with(Config::default(), Options::default(), secret, me, listener);
+//!         let config = Config::default();
+//! #       let long = Duration::from_secs(60);
+//! #       let config = Config { connect_timeout: long, handshake_timeout: long, silence_max: long, ..config };
+//!         let (peers, calls) = Peers::start_with(config, Options::default(), secret, me, listener);
 //!         let udp = std::net::UdpSocket::bind("127.0.0.1:0")?;
 //!         let options = QuicOptions { port: udp.local_addr()?.port(), uses_bbr: false, early_kinds: &[] };
 //!         peers.serve_quic(SharedSocket::new(udp)?.into(), options)?;

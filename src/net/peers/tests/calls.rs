@@ -4,7 +4,7 @@ use crate::BODY_MAX;
 #[test]
 fn calls_of_all_classes_and_sizes_are_answered_many_at_a_time() {
     run(async {
-        let (a, b) = two(Config::default()).await;
+        let (a, b) = two(patient()).await;
         echo(b.incoming);
         let mut tasks = tokio::task::JoinSet::new();
         for n in 0..600u32 {
@@ -41,7 +41,7 @@ fn calls_of_all_classes_and_sizes_are_answered_many_at_a_time() {
 #[test]
 fn a_call_carries_its_kind_and_the_proven_identity_of_its_caller() {
     run(async {
-        let (a, mut b) = two(Config::default()).await;
+        let (a, mut b) = two(patient()).await;
         let peers = a.peers.clone();
         let call = tokio::task::spawn_local(async move { call(&peers, 2, b"body").await });
         let incoming = b.incoming.recv().await.unwrap();
@@ -55,7 +55,7 @@ fn a_call_carries_its_kind_and_the_proven_identity_of_its_caller() {
 #[test]
 fn a_dropped_call_is_refused_and_a_long_reason_is_cut() {
     run(async {
-        let (a, mut b) = two(Config::default()).await;
+        let (a, mut b) = two(patient()).await;
         tokio::task::spawn_local(async move {
             drop(b.incoming.recv().await);
             b.incoming.recv().await.unwrap().refuse(&"ä".repeat(1000));
@@ -71,7 +71,7 @@ fn a_dropped_call_is_refused_and_a_long_reason_is_cut() {
 fn a_call_without_an_answer_ends_at_its_deadline_and_gives_its_place_back() {
     run(async {
         let limits = Limits { calls_max: 1, ..Limits::default() };
-        let (a, mut b) = two(Config { limits, ..Config::default() }).await;
+        let (a, mut b) = two(Config { limits, ..patient() }).await;
         let short = Duration::from_millis(20);
         for _ in 0..3 {
             let mut lost = std::pin::pin!(a.peers.call(NodeId(2), Class::Append, 1, Bytes::new(), short));
@@ -91,7 +91,7 @@ fn a_call_without_an_answer_ends_at_its_deadline_and_gives_its_place_back() {
 #[test]
 fn a_body_above_the_limit_and_an_unknown_node_are_errors_at_once() {
     run(async {
-        let (a, _b) = two(Config::default()).await;
+        let (a, _b) = two(patient()).await;
         let body = Bytes::from(vec![0; BODY_MAX + 1]);
         let answer = a.peers.call(NodeId(2), Class::Bulk, 1, body, LONG).await;
         assert_eq!(answer, Err(CallError::TooLarge { len: BODY_MAX + 1, max: BODY_MAX }));
@@ -104,7 +104,7 @@ fn a_body_above_the_limit_and_an_unknown_node_are_errors_at_once() {
 fn a_full_queue_is_an_error_at_once_and_leaves_other_classes_their_room() {
     run(async {
         let limits = Limits { calls_max: 3, ..Limits::default() };
-        let (a, mut b) = two(Config { limits, ..Config::default() }).await;
+        let (a, mut b) = two(Config { limits, ..patient() }).await;
         let mut waiting = tokio::task::JoinSet::new();
         for _ in 0..3 {
             let peers = a.peers.clone();
@@ -132,7 +132,7 @@ fn a_full_queue_is_an_error_at_once_and_leaves_other_classes_their_room() {
 fn a_node_that_holds_too_many_calls_or_bytes_refuses_more_at_once() {
     run(async {
         let limits = Limits { incoming_max: 2, incoming_bytes_max: 300_000, ..Limits::default() };
-        let (a, mut b) = two(Config { limits, ..Config::default() }).await;
+        let (a, mut b) = two(Config { limits, ..patient() }).await;
         let big = Bytes::from(vec![1; 200_000]);
         let first = {
             let (peers, big) = (a.peers.clone(), big.clone());
@@ -165,7 +165,10 @@ fn a_node_that_holds_too_many_calls_or_bytes_refuses_more_at_once() {
 #[test]
 fn after_the_other_side_restarts_calls_reach_it_again() {
     run(async {
-        let (a, b) = two(Config::default()).await;
+        let (_reserved, port) = reserve_port();
+        let a = start(node(1, CLUSTER), SECRET, patient()).await;
+        let b = start_at(node(2, CLUSTER), SECRET, patient(), port).await;
+        a.peers.set_peer(NodeId(2), b.at.clone());
         let answering = echo(b.incoming);
         call(&a.peers, 2, b"x").await.unwrap();
         b.peers.close();
@@ -173,7 +176,7 @@ fn after_the_other_side_restarts_calls_reach_it_again() {
         until(|| a.peers.stats().peers[0].connections == 0).await;
         let Err(CallError::Unreachable(why)) = call(&a.peers, 2, b"x").await else { panic!("unreachable") };
         assert!(why.contains("node 2"), "{why}");
-        let again = start_at(node(2, CLUSTER), SECRET, Config::default(), b.at.port).await;
+        let again = start_at(node(2, CLUSTER), SECRET, patient(), port).await;
         echo(again.incoming);
         let mut failed = 0;
         while let Err(error) = call(&a.peers, 2, b"x").await {
@@ -191,15 +194,15 @@ fn after_the_other_side_restarts_calls_reach_it_again() {
 fn a_peer_that_calls_is_dialed_at_once_however_long_it_was_away() {
     run(async {
         let backoff = Backoff { first: Duration::from_secs(3600), max: Duration::from_secs(3600) };
-        let config = Config { backoff, ..Config::default() };
+        let config = Config { backoff, ..patient() };
         let a = start(node(1, CLUSTER), SECRET, config).await;
-        let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+        let (_reserved, free) = reserve_port();
         a.peers.set_peer(NodeId(2), Endpoint { host: "127.0.0.1".to_owned(), port: free });
         for _ in 0..2 {
             assert!(matches!(call(&a.peers, 2, b"x").await, Err(CallError::Unreachable(_))));
         }
         assert_eq!(a.peers.stats().peers[0].dial_failures, 1, "the second call did not dial");
-        let b = start_at(node(2, CLUSTER), SECRET, Config::default(), free).await;
+        let b = start_at(node(2, CLUSTER), SECRET, patient(), free).await;
         echo(b.incoming);
         b.peers.set_peer(NodeId(1), a.at.clone());
         echo(a.incoming);
@@ -211,11 +214,11 @@ fn a_peer_that_calls_is_dialed_at_once_however_long_it_was_away() {
 #[test]
 fn a_removed_or_moved_peer_ends_the_calls_on_their_way() {
     run(async {
-        let (a, mut b) = two(Config::default()).await;
+        let (a, mut b) = two(patient()).await;
         let peers = a.peers.clone();
         let waiting = tokio::task::spawn_local(async move { call(&peers, 2, b"x").await });
         let held = b.incoming.recv().await.unwrap();
-        let c = start(node(2, CLUSTER), SECRET, Config::default()).await;
+        let c = start(node(2, CLUSTER), SECRET, patient()).await;
         a.peers.set_peer(NodeId(2), c.at.clone());
         assert!(matches!(waiting.await.unwrap(), Err(CallError::Unreachable(_))));
         held.answer(Bytes::new());
@@ -229,7 +232,7 @@ fn a_removed_or_moved_peer_ends_the_calls_on_their_way() {
 #[test]
 fn an_address_says_who_is_there_and_takes_calls_before_its_node_is_known() {
     run(async {
-        let (a, b) = two(Config::default()).await;
+        let (a, b) = two(patient()).await;
         assert_eq!(a.peers.probe(&b.at, LONG).await, Ok(node(2, CLUSTER)));
         assert_eq!(a.peers.probe(&a.at, LONG).await, Ok(node(1, CLUSTER)), "it finds itself");
         echo(b.incoming);

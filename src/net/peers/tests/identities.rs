@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 /// - `me`: the new node's identity.
 /// - `to`: the node id under which `b` is addressed.
 async fn stranger(me: PeerIdentity, secret: &[u8], b: &Node, to: u32) -> (Node, Result<Bytes, CallError>) {
-    let a = start(me, secret, Config::default()).await;
+    let a = start(me, secret, patient()).await;
     a.peers.set_peer(NodeId(to), b.at.clone());
     let answer = call(&a.peers, to, b"x").await;
     (a, answer)
@@ -22,7 +22,7 @@ fn why(answer: Result<Bytes, CallError>) -> String {
 #[test]
 fn a_node_with_another_secret_reaches_nobody() {
     run(async {
-        let mut b = start(node(2, CLUSTER), SECRET, Config::default()).await;
+        let mut b = start(node(2, CLUSTER), SECRET, patient()).await;
         let (a, answer) = stranger(node(1, CLUSTER), b"another secret, as long", &b, 2).await;
         assert!(why(answer).contains("compare the secrets"));
         until(|| refusals(&b.peers, "wrong secret") == 1).await;
@@ -34,7 +34,7 @@ fn a_node_with_another_secret_reaches_nobody() {
 #[test]
 fn a_node_of_another_cluster_is_told_so_at_both_ends() {
     run(async {
-        let b = start(node(2, CLUSTER), SECRET, Config::default()).await;
+        let b = start(node(2, CLUSTER), SECRET, patient()).await;
         let (a, answer) = stranger(node(1, OTHER), SECRET, &b, 2).await;
         let why = why(answer);
         assert!(
@@ -49,7 +49,7 @@ fn a_node_of_another_cluster_is_told_so_at_both_ends() {
 #[test]
 fn a_call_that_reaches_another_node_than_the_one_meant_is_not_made() {
     run(async {
-        let mut b = start(node(2, CLUSTER), SECRET, Config::default()).await;
+        let mut b = start(node(2, CLUSTER), SECRET, patient()).await;
         let (_, answer) = stranger(node(1, CLUSTER), SECRET, &b, 7).await;
         assert!(why(answer).contains("called node 7 and reached node 2"));
         until(|| refusals(&b.peers, "wrong node") == 1).await;
@@ -60,7 +60,7 @@ fn a_call_that_reaches_another_node_than_the_one_meant_is_not_made() {
 #[test]
 fn a_wiped_disk_is_refused_under_its_old_identity_and_put_out_when_it_is_in() {
     run(async {
-        let b = start(node(2, CLUSTER), SECRET, Config::default()).await;
+        let b = start(node(2, CLUSTER), SECRET, patient()).await;
         echo(b.incoming);
         let b = Node { incoming: mpsc::channel(1).1, ..b };
         let wiped = PeerIdentity { disk: DiskId(99), ..node(1, CLUSTER) };
@@ -82,10 +82,8 @@ fn a_wiped_disk_is_refused_under_its_old_identity_and_put_out_when_it_is_in() {
 #[test]
 fn who_becomes_part_of_a_cluster_tells_everybody_by_new_connections() {
     run(async {
-        let (a, b) = (
-            start(node(1, None), SECRET, Config::default()).await,
-            start(node(2, None), SECRET, Config::default()).await,
-        );
+        let (a, b) =
+            (start(node(1, None), SECRET, patient()).await, start(node(2, None), SECRET, patient()).await);
         a.peers.set_peer(NodeId(2), b.at.clone());
         let mut incoming = b.incoming;
         let task = tokio::task::spawn_local(async move {
@@ -149,8 +147,8 @@ pub(super) async fn proxy(to: Endpoint, flip_at: usize) -> Endpoint {
 #[test]
 fn a_call_that_somebody_changes_on_its_way_is_never_delivered_and_the_next_connection_works() {
     run(async {
-        let mut b = start(node(2, CLUSTER), SECRET, Config::default()).await;
-        let a = start(node(1, CLUSTER), SECRET, Config::default()).await;
+        let mut b = start(node(2, CLUSTER), SECRET, patient()).await;
+        let a = start(node(1, CLUSTER), SECRET, patient()).await;
         // The changed bit lies after the handshake, within the body.
         let between = proxy(b.at.clone(), 104 + 32 + 20 + 30).await;
         a.peers.set_peer(NodeId(2), between);
@@ -170,7 +168,7 @@ fn a_call_that_somebody_changes_on_its_way_is_never_delivered_and_the_next_conne
 fn connections_beyond_the_bound_of_an_address_are_refused_after_their_proof() {
     run(async {
         let limits = Limits { inbound_per_address_max: 2, ..Limits::default() };
-        let b = start(node(2, CLUSTER), SECRET, Config { limits, ..Config::default() }).await;
+        let b = start(node(2, CLUSTER), SECRET, Config { limits, ..patient() }).await;
         echo(b.incoming);
         let b = Node { incoming: mpsc::channel(1).1, ..b };
         let (first, one) = stranger(node(1, CLUSTER), SECRET, &b, 2).await;

@@ -11,7 +11,7 @@ mod streams;
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 
 use super::*;
 use crate::auth::tests::node;
@@ -21,6 +21,35 @@ pub(super) const SECRET: &[u8] = b"the secret of this cluster";
 pub(super) const CLUSTER: Option<&str> = Some("MDEyMzQ1Njc4OWFiY2RlZg");
 pub(super) const OTHER: Option<&str> = Some("AAAAAAAAAAAAAAAAAAAAAA");
 pub(super) const LONG: Duration = Duration::from_secs(60);
+/// The time limit for opening a connection. It is below [`LONG`], so that a failed dial is not taken for a late answer.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the default settings with timeouts that a pause of the test's thread does not reach.
+fn patient() -> Config {
+    Config {
+        connect_timeout: OPENING_TIMEOUT,
+        stream_timeout: OPENING_TIMEOUT,
+        handshake_timeout: OPENING_TIMEOUT,
+        silence_max: LONG,
+        ..Config::default()
+    }
+}
+
+/// Advances the clock. If it stayed paused, it would jump whenever the test waits for a socket.
+async fn pass(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+}
+
+/// Binds a port without listening. While the socket lives, [`start_at`] can use the port and no other test gets it.
+fn reserve_port() -> (TcpSocket, u16) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let port = socket.local_addr().unwrap().port();
+    (socket, port)
+}
 
 /// Runs a test on a runtime like the control core's.
 pub(super) fn run<T>(test: impl Future<Output = T>) -> T {

@@ -104,7 +104,7 @@ fn ten_thousand_half_open_connections_do_not_disturb_two_peers_nor_keep_a_third_
         println!("only {strangers} strangers: this host allows a process {may} descriptors");
     }
     run(async {
-        let (a, b) = two(Config::default()).await;
+        let (a, b) = two(patient()).await;
         echo(b.incoming);
         let calls = Rc::new(Cell::new(0u64));
         let mut callers = tokio::task::JoinSet::new();
@@ -138,7 +138,7 @@ fn ten_thousand_half_open_connections_do_not_disturb_two_peers_nor_keep_a_third_
                 assert_eq!(stats.inbound, 2);
             }
         }
-        let c = start(node(3, CLUSTER), SECRET, Config::default()).await;
+        let c = start(node(3, CLUSTER), SECRET, patient()).await;
         c.peers.set_peer(NodeId(2), b.at.clone());
         call(&c.peers, 2, b"x").await.unwrap();
         assert!(callers.try_join_next().is_none(), "no call failed");
@@ -190,7 +190,7 @@ fn the_oldest_stranger_makes_room_for_the_newest() {
 #[test]
 fn bytes_that_are_no_handshake_are_refused() {
     run(async {
-        let b = start(node(2, CLUSTER), SECRET, Config::default()).await;
+        let b = start(node(2, CLUSTER), SECRET, patient()).await;
         let mut end = connect_from(2, address(&b)).await;
         end.write_all(&[b'G'; 200]).await.unwrap();
         until(|| refusals(&b.peers, "not a peer") == 1).await;

@@ -33,8 +33,9 @@ struct Both {
 }
 
 /// Starts two nodes that are ready for shard-to-shard connections. Each node has four shards and knows the other node.
-async fn both(config: Config) -> Both {
-    let (a, b) = two(config).await;
+async fn both() -> Both {
+    // The TCP timeouts of a stream follow from `silence_max`.
+    let (a, b) = two(Config { silence_max: Config::default().silence_max, ..patient() }).await;
     for peers in [&a.peers, &b.peers] {
         registered(peers, &[(1, INCARNATION.0), (2, INCARNATION.0)]);
     }
@@ -63,7 +64,7 @@ fn why<T>(answer: Result<T, CallError>) -> String {
 #[test]
 fn both_ends_of_a_stream_know_who_is_at_the_other_and_their_bytes_are_their_own() {
     run(async {
-        let mut both = both(Config::default()).await;
+        let mut both = both().await;
         let dialed = both.open().await.unwrap();
         let accepted = both.of_b.recv().await.unwrap();
         let seen = |s: &Stream| (s.node, s.epoch, s.local_shard, s.remote_shard, s.dialed);
@@ -102,7 +103,7 @@ fn both_ends_of_a_stream_know_who_is_at_the_other_and_their_bytes_are_their_own(
 #[test]
 fn a_follower_that_does_not_read_keeps_its_stream() {
     run(async {
-        let mut both = both(Config::default()).await;
+        let mut both = both().await;
         let (dialed, accepted) = (both.open().await.unwrap(), both.of_b.recv().await.unwrap());
         let (mut follower, mut leader) = (tokio_stream(dialed.socket), tokio_stream(accepted.socket));
         let (records, mut sent) = (vec![7; 1 << 16], 0);
@@ -142,7 +143,7 @@ async fn all_but_the_last(to: &Node, me: PeerIdentity) -> (TcpStream, Vec<u8>) {
 #[test]
 fn what_is_said_right_behind_the_handshake_reaches_the_shard_however_it_was_cut() {
     run(async {
-        let mut both = both(Config::default()).await;
+        let mut both = both().await;
         let words: Vec<u8> = (0..50_000_u32).map(|n| n as u8).collect();
         for cut in [0, 1, 19, 20, 21, 1000] {
             let (mut socket, mut open) = all_but_the_last(&both.b, node(1, CLUSTER)).await;
@@ -162,9 +163,9 @@ fn what_is_said_right_behind_the_handshake_reaches_the_shard_however_it_was_cut(
 #[test]
 fn a_stream_whose_opening_stops_half_way_is_let_go_and_reaches_no_shard() {
     run(async {
-        let config = Config { handshake_timeout: Duration::from_secs(3), ..Config::default() };
-        let mut both = both(config).await;
+        let mut both = both().await;
         let (_socket, _) = all_but_the_last(&both.b, node(1, CLUSTER)).await;
+        pass(OPENING_TIMEOUT).await;
         until(|| refusals(&both.b.peers, "handshake timeout") == 1).await;
         let (socket, _) = all_but_the_last(&both.b, node(1, CLUSTER)).await;
         drop(socket);
@@ -177,7 +178,7 @@ fn a_stream_whose_opening_stops_half_way_is_let_go_and_reaches_no_shard() {
 #[test]
 fn only_nodes_that_have_each_other_in_their_present_lives_open_streams() {
     run(async {
-        let mut both = both(Config::default()).await;
+        let mut both = both().await;
         let mut count = 0;
         for known in [
             &[][..],
@@ -209,9 +210,9 @@ fn only_nodes_that_have_each_other_in_their_present_lives_open_streams() {
 #[test]
 fn other_secrets_clusters_nodes_and_disks_open_no_stream() {
     run(async {
-        let mut both = both(Config::default()).await;
+        let mut both = both().await;
         let open = async |me: PeerIdentity, secret: &[u8], to: u32| {
-            let stranger = start(me, secret, Config::default()).await;
+            let stranger = start(me, secret, patient()).await;
             registered(&stranger.peers, &[(1, INCARNATION.0), (2, INCARNATION.0), (7, INCARNATION.0)]);
             why(stranger.peers.open_stream(ShardId(0), NodeId(to), ShardId(0), &both.b.at).await)
         };
@@ -228,7 +229,7 @@ fn other_secrets_clusters_nodes_and_disks_open_no_stream() {
 #[test]
 fn a_stream_to_a_shard_that_is_not_there_or_is_not_taking_is_refused() {
     run(async {
-        let (a, b) = two(Config::default()).await;
+        let (a, b) = two(patient()).await;
         for peers in [&a.peers, &b.peers] {
             registered(peers, &[(1, INCARNATION.0), (2, INCARNATION.0)]);
         }
@@ -258,7 +259,7 @@ fn a_stream_to_a_shard_that_is_not_there_or_is_not_taking_is_refused() {
 #[test]
 fn a_node_that_does_not_answer_costs_a_bounded_time_and_few_sockets() {
     run(async {
-        let config = Config { stream_timeout: Duration::from_millis(200), ..Config::default() };
+        let config = Config { connect_timeout: 10 * LONG, ..patient() };
         let a = start(node(1, CLUSTER), SECRET, config).await;
         registered(&a.peers, &[(2, INCARNATION.0)]);
         // The kernel accepts the connections, but nobody answers.
@@ -269,25 +270,17 @@ fn a_node_that_does_not_answer_costs_a_bounded_time_and_few_sockets() {
             let (peers, at) = (a.peers.clone(), at.clone());
             dials.spawn_local(async move { peers.open_stream(ShardId(shard), B, ShardId(0), &at).await });
         }
-        let mut held = Vec::new();
-        let count = std::cell::Cell::new(0);
-        let accept = async {
-            loop {
-                held.push(mute.accept().await.unwrap());
-                count.set(held.len());
-            }
-        };
-        // The number of sockets when the first dial times out. No waiting dial has taken its place yet.
-        let mut at_first = None;
-        let all = async {
-            while let Some(dialed) = dials.join_next().await {
-                at_first.get_or_insert(count.get());
-                assert!(matches!(dialed.unwrap(), Err(CallError::TimedOut)));
-            }
-        };
-        tokio::select! { () = accept => {}, () = all => {} }
-        let at_once = at_first.expect("each dial ends");
-        assert!((1..=64).contains(&at_once), "{at_once} sockets");
+        // No dial times out before the clock is advanced, so no waiting dial takes the place of another.
+        let mut held = vec![mute.accept().await.unwrap()];
+        settle().await;
+        while let Ok(more) = tokio::time::timeout(Duration::from_millis(200), mute.accept()).await {
+            held.push(more.unwrap());
+        }
+        assert!(held.len() <= 64, "{} sockets", held.len());
+        pass(OPENING_TIMEOUT).await;
+        while let Some(dialed) = tokio::time::timeout(OPENING_TIMEOUT / 2, dials.join_next()).await.unwrap() {
+            assert!(matches!(dialed.unwrap(), Err(CallError::TimedOut)));
+        }
         assert_eq!(a.peers.stats().peers[0].streams_failed, 100);
     });
 }
