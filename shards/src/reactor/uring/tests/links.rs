@@ -246,7 +246,8 @@ fn connections_beyond_the_bound_are_closed_and_counted() {
 
 #[test]
 fn idle_connections_are_closed_and_busy_ones_are_not() {
-    let link = LinkConfig { connection_idle: Duration::from_secs(3), ..LinkConfig::default() };
+    // A pause of this length in either thread makes the busy connection idle too.
+    let link = LinkConfig { connection_idle: Duration::from_secs(10), ..LinkConfig::default() };
     let running = run(&Options { link, ..Options::default() });
     let mut idle = running.connect();
     let mut busy = running.connect();

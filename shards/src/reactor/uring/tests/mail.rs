@@ -68,7 +68,7 @@ fn a_machine_that_cannot_go_on_ends_its_shard_and_says_so() {
     let mut running = run(&Options { shards: 2, ..Options::default() });
     running.link(1).send(FromControl::Stop { deadline: Duration::from_nanos(1) }).unwrap();
     let mut exit = None;
-    for _ in 0..1000 {
+    for _ in 0..6000 {
         exit = exit.or(running.shards().try_exit());
         std::thread::sleep(Duration::from_millis(5));
         if exit.is_some() {

@@ -190,7 +190,8 @@ fn a_bounded_number_of_hundreds_of_files_is_open() {
     for i in 0..60 {
         assert_eq!(get(&mut running, file(i), 0, 10).unwrap(), [bytes(i), bytes(i)].concat());
     }
-    assert!(open_under(&dir.0.join("partitions")) <= 21, "{}", open_under(&dir.0.join("partitions")));
+    // Another thread flushes and closes an evicted file, possibly after the read that displaced it is answered.
+    running.until("the displaced files to be closed", |_| open_under(&dir.0.join("partitions")) <= 21);
     let evicted = running.counter("disk_files_evicted");
     // The files that were used last are still open.
     assert_eq!(get(&mut running, file(59), 0, 4).unwrap(), bytes(59));
@@ -245,8 +246,8 @@ fn a_file_removed_while_it_is_read_serves_the_reads_and_its_name_begins_anew() {
         all_work(&mut running, vec![DiskOp::RemoveFolder { op: OP, partition: partition(1) }]);
         assert_eq!(folders(&mut running), []);
     }
-    // By now the kernel has closed all removed files.
-    assert_eq!(open_under(&dir.0.join("partitions")), 1, "the directory itself");
+    // Another thread closes a removed file, possibly after the removal is answered.
+    running.until("only the directory itself to be open", |_| open_under(&dir.0.join("partitions")) == 1);
 }
 
 #[test]
