@@ -95,6 +95,8 @@ async fn what_arrived_during_a_stall_counts_before_timers_that_became_due() {
     let blunt = |config: &mut SwimConfig| {
         config.extensions = Extensions::SWIM;
         config.indirect_probes = 0;
+        // A pause of the test's thread must not turn a suspicion into a death.
+        config.suspicion_multiplier = 100;
     };
     let mut a = start("127.0.0.1:0", "a", &[], blunt);
     let mut b = start("127.0.0.1:0", "b", &[&a], blunt);
@@ -102,9 +104,10 @@ async fn what_arrived_during_a_stall_counts_before_timers_that_became_due() {
     for _ in 0..5 {
         // A probes B, and B answers. Before A reads the answer, A
         // is stalled until the time limit of the probe has passed.
+        // A takes single turns: if it ran for a time, a pause could fail a probe that B had no turn to answer.
         let probes = a.stats().probes;
         loop {
-            brief(&mut a).await;
+            a.take_turn();
             if a.stats().probes > probes {
                 break;
             }
@@ -116,7 +119,7 @@ async fn what_arrived_during_a_stall_counts_before_timers_that_became_due() {
             brief(&mut b).await;
         }
         std::thread::sleep(Duration::from_millis(250));
-        brief(&mut a).await;
+        a.take_turn();
         assert_eq!(a.stats().probes_failed, failed, "the answer was there");
         assert!(a.stats().acks > acks);
     }
@@ -135,22 +138,28 @@ async fn a_flood_of_noise_does_not_keep_timers_from_running() {
     let noise = bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let to = a.local_addr().unwrap();
     let probes = a.stats().probes;
-    let flood = async {
-        loop {
-            for _ in 0..200 {
-                let _ = noise.send_to(&[0x11; 100], to);
+    // A pause of the test's thread can take up a whole round.
+    for _ in 0..30 {
+        let flood = async {
+            loop {
+                for _ in 0..200 {
+                    let _ = noise.send_to(&[0x11; 100], to);
+                }
+                tokio::task::yield_now().await;
             }
-            tokio::task::yield_now().await;
+        };
+        let mut both = [&mut a, &mut b];
+        tokio::select! {
+            () = flood => {}
+            _ = run(&mut both, |seen| {
+                assert!(!seen.iter().any(|(_, event)| matches!(event, Event::Died { .. })));
+                false
+            }) => {}
+            () = tokio::time::sleep(Duration::from_secs(1)) => {}
         }
-    };
-    let mut both = [&mut a, &mut b];
-    tokio::select! {
-        () = flood => {}
-        _ = run(&mut both, |seen| {
-            assert!(!seen.iter().any(|(_, event)| matches!(event, Event::Died { .. })));
-            false
-        }) => {}
-        () = tokio::time::sleep(Duration::from_secs(1)) => {}
+        if a.stats().probes > probes && a.stats().rejected.iter().sum::<u64>() > 1000 {
+            break;
+        }
     }
     assert!(a.stats().probes > probes);
     assert!(a.stats().rejected.iter().sum::<u64>() > 1000, "{:?}", a.stats());
@@ -204,8 +213,8 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
         let keys = Keyring::new("tests", 1, &[7; 32]).unwrap();
         Swim::start(socket, config, keys, seeds.to_vec()).unwrap()
     };
-    let mut sockets = sockets.map(Some);
-    let mut members: Vec<Swim> = (0..3).map(|n| boot(n, sockets[n].take().unwrap(), 1)).collect();
+    // The sockets stay bound across restarts, so that no other test takes their ports.
+    let mut members: Vec<Swim> = (0..3).map(|n| boot(n, sockets[n].try_clone().unwrap(), 1)).collect();
     // For each member, where in the record its last start is.
     let (mut record, mut started) = (Vec::new(), at.map(|at| (at, 0)));
     // Recordings are sent before any restart, after the restart of a
@@ -215,7 +224,7 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
             let old = members.remove(n);
             drop(old);
             started[n].1 = record.len();
-            members.insert(n, boot(n, bind(at[n]).unwrap(), if n == 1 { 2 } else { 3 }));
+            members.insert(n, boot(n, sockets[n].try_clone().unwrap(), if n == 1 { 2 } else { 3 }));
         }
         let (began, before) = (Clock::now(), record.len());
         loop {

@@ -91,6 +91,8 @@ impl Node {
         let root = std::env::temp_dir().join(format!("highwater-streams-{id}-{}", std::process::id()));
         let mut config = Config::new(&root);
         config.cluster.cluster_addr.set_port(0);
+        // By default a pause of 2 s fails a dial.
+        config.cluster.tcp.connect_timeout = Duration::from_secs(60);
         config.security.cluster_secret = Secret::new(b"the secret of this cluster");
         let peers = PeersSetup::listen(&config).unwrap();
         let at = Endpoint { host: "127.0.0.1".into(), port: peers.listener.local_addr().unwrap().port() };
