@@ -328,7 +328,10 @@ mod tests {
             failure.status == ExitStatus::Unreachable && failure.message.contains("admin port"),
             "{failure}"
         );
-        let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        // Nothing listens on the port of a connection's client end, and no other test can take that port.
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client_end = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let unused = client_end.local_addr().unwrap().to_string();
         let failure = client(&unused).get("/cluster").unwrap_err();
         assert!(failure.message.contains("nothing listens on"), "{failure}");
         assert_eq!(port("nowhere", ConnectionSecurity::default()).err().unwrap().status, ExitStatus::Usage);
