@@ -41,7 +41,7 @@ mod manual;
 pub use highwater_base::Wiping;
 #[cfg(feature = "raft")]
 #[doc(inline)]
-pub use highwater_base::handle::{Error, ErrorKind, Outcome, Pending, Result};
+pub use highwater_base::handle::{Error, ErrorKind, Outcome, Pending, Reason, Result};
 // `self` takes only the module, and not the macro of that name.
 #[doc(inline)]
 #[rustfmt::skip]

@@ -9,6 +9,10 @@ struct ReadmeDoctests;
 struct EmbedDoctests;
 
 #[cfg(all(doctest, feature = "node"))]
+#[doc = include_str!("../docs/tokio.md")]
+struct TokioDoctests;
+
+#[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../docs/services.md")]
 struct ServicesDoctests;
 

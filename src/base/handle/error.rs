@@ -17,6 +17,7 @@ pub struct Error {
     outcome: Outcome,
     message: String,
     leader: Option<NodeId>,
+    reason: Option<Reason>,
 }
 
 /// The kinds of errors that a program may want to tell apart.
@@ -59,6 +60,36 @@ pub enum ErrorKind {
     Truncated,
 }
 
+/// Tells apart errors of one [`ErrorKind`] that a program has to handle in different ways.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Reason {
+    /// Another writer has opened the transactional id. Drop the writer and its group, so that the other gets the partitions.
+    Fenced,
+    /// A commit is refused, because the group reads its records again. Go on with `Group::next`.
+    ReadAgain,
+    /// A commit is refused, because the member no longer has the partition. Go on with `Group::next`.
+    PartitionLost,
+    /// The record is larger than the topic's `max.message.bytes`. Other records can still be written.
+    RecordTooLarge,
+    /// The topic refuses the record's timestamp, or needs a key. Other records can still be written.
+    RecordRefused,
+    /// The transaction has no room for the record. Commit it, and add the record to the next one.
+    TransactionFull,
+    /// The topic is a mirror's copy, and takes no writes until it is promoted.
+    ReadOnly,
+    /// The handle's topic was deleted. Open a new handle once there is such a topic again.
+    TopicDeleted,
+    /// The consumer's position was past the end of the log. It goes on at the end.
+    PastEnd,
+    /// The call would have blocked one of the engine's own threads. Await the operation there.
+    WouldBlock,
+    /// The node has ended because of a panic, which may be the program's own. The stored data is not at fault.
+    Panicked,
+    /// A stop could not finish all work that had been accepted. The message says which.
+    Unfinished,
+}
+
 /// Whether a failed write may have reached the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
@@ -71,7 +102,7 @@ pub enum Outcome {
 impl Error {
     #[doc(hidden)]
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, outcome: Outcome::NotWritten, message: message.into(), leader: None }
+        Self { kind, outcome: Outcome::NotWritten, message: message.into(), leader: None, reason: None }
     }
 
     /// Wraps an error of your program. Call it in `impl From<YourError> for highwater::Error`, and `?` ends a
@@ -88,6 +119,16 @@ impl Error {
     #[doc(hidden)]
     pub fn not_written(self) -> Self {
         Self { outcome: Outcome::NotWritten, ..self }
+    }
+
+    #[doc(hidden)]
+    pub fn because(self, reason: Reason) -> Self {
+        Self { reason: Some(reason), ..self }
+    }
+
+    #[doc(hidden)]
+    pub fn reworded(self, message: impl Into<String>) -> Self {
+        Self { message: message.into(), ..self }
     }
 
     /// Names the partition in the message.
@@ -135,6 +176,7 @@ impl Error {
     #[doc(hidden)]
     pub fn deleted(topic: &str) -> Self {
         Self::new(ErrorKind::Unknown, format!("topic `{topic}` was deleted after this handle was opened"))
+            .because(Reason::TopicDeleted)
     }
 
     #[doc(hidden)]
@@ -155,10 +197,16 @@ impl Error {
         self.kind
     }
 
+    /// Returns the reason, if the kind alone does not say what the program has to do.
+    pub fn reason(&self) -> Option<Reason> {
+        self.reason
+    }
+
     /// Whether the same operation may succeed later.
     pub fn is_retriable(&self) -> bool {
         use ErrorKind::{NotAvailable, NotEnoughReplicas, Overloaded, StorageFull, TimedOut};
         matches!(self.kind, NotAvailable | NotEnoughReplicas | Overloaded | StorageFull | TimedOut)
+            && !matches!(self.reason, Some(Reason::ReadAgain | Reason::PartitionLost | Reason::TopicDeleted))
     }
 
     /// Returns whether the records of a failed write may be in the log.
@@ -204,7 +252,14 @@ impl From<PartitionError> for Error {
         // A deposed leader answers `NotLeader` also for records that its successor has.
         let written =
             matches!(error, E::NotLeader | E::NotEnoughReplicasAfterAppend | E::TimedOut | E::StorageFull);
-        let new = Self::new(kind, error.to_string());
+        let reason = match error {
+            E::BatchTooLarge => Some(Reason::RecordTooLarge),
+            E::KeyMissing | E::InvalidTimestamp | E::TimestampTooOld => Some(Reason::RecordRefused),
+            E::InvalidProducerEpoch => Some(Reason::Fenced),
+            E::ReadOnly => Some(Reason::ReadOnly),
+            _ => None,
+        };
+        let new = Self { reason, ..Self::new(kind, error.to_string()) };
         if written { new.unknown() } else { new }
     }
 }

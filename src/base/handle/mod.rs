@@ -5,7 +5,7 @@ mod error;
 mod pending;
 
 pub use error::until_stopped;
-pub use error::{Error, ErrorKind, Outcome, Result};
+pub use error::{Error, ErrorKind, Outcome, Reason, Result};
 pub use pending::Pending;
 pub use pending::{block_on, block_on_for};
-pub use pending::{sleep_on, wait_on};
+pub use pending::{forbid_blocking, may_block, sleep_on, wait_on, wait_on_for};

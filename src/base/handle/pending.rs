@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "driver: a waiting thread looks at the clock")]
 
+use std::cell::Cell;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use super::error::{Error, Result};
+use super::error::{Error, ErrorKind, Reason, Result};
 
 /// The future result of an asynchronous operation. A `Pending` needs no async runtime: await it anywhere, or call
 /// [`Pending::wait`] on a plain thread.
@@ -61,15 +62,16 @@ impl<T> Pending<T> {
     /// Blocks this thread until the operation completes.
     ///
     /// # Errors
-    /// Returns the operation's error if it fails. On one of the node's cores, this fails instead of blocking.
+    /// Returns the operation's error if it fails. On one of the engine's own threads, such as a core, this fails instead of blocking.
     pub fn wait(self) -> Result<T> {
         wait_on(self.0)
     }
 
     /// Blocks this thread until the operation completes, but for at most `time`. Returns `None` on a timeout, and the
-    /// caller may then wait again.
+    /// caller may then wait again. With a time of zero it only looks. Otherwise it fails on one of the engine's own threads,
+    /// as [`Self::wait`] does.
     pub fn wait_for(&mut self, time: Duration) -> Option<Result<T>> {
-        block_on_for(&mut self.0, time)
+        wait_on_for(&mut self.0, time)
     }
 }
 
@@ -133,23 +135,55 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     run(future, SPIN, None).expect("without a limit there is an outcome")
 }
 
-/// Blocks like `block_on`, except on the thread of a shard, which may be the one that has to do the work.
+thread_local!(static IS_ENGINE_THREAD: Cell<bool> = const { Cell::new(false) });
+
+/// Marks the calling thread as one that does the work which handles wait for. The program's wakers run there.
+pub fn forbid_blocking() {
+    IS_ENGINE_THREAD.set(true);
+}
+
+/// Whether the calling thread may wait for the engine.
+pub fn may_block() -> bool {
+    !IS_ENGINE_THREAD.get() && !highwater_shards::reactor::outside::is_shard_thread()
+}
+
+/// Blocks like `block_on`, except on one of the engine's own threads, which may be the one that has to do the work.
 pub fn wait_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     run_off_core(future, SPIN)
 }
 
 fn run_off_core<T>(future: impl Future<Output = Result<T>>, spin: Duration) -> Result<T> {
-    if highwater_shards::reactor::outside::is_shard_thread() {
-        let words = "`.wait()` would block one of the node's cores: use `.await` there";
-        let refusal = || Err(Error::new(super::ErrorKind::Invalid, words).unknown());
-        return run(future, Duration::ZERO, Some(Instant::now())).unwrap_or_else(refusal);
+    if !may_block() {
+        return look(future).unwrap_or_else(|| Err(would_block()));
     }
     run(future, spin, None).expect("without a limit there is an outcome")
 }
 
 /// Blocks like `block_on`, but returns `None` if `future` does not complete within `time`.
 pub fn block_on_for<T>(future: &mut (impl Future<Output = T> + Unpin), time: Duration) -> Option<T> {
-    run(future, SPIN, Instant::now().checked_add(time))
+    if time.is_zero() { look(future) } else { run(future, SPIN.min(time), Instant::now().checked_add(time)) }
+}
+
+/// Blocks like `wait_on`, but returns `None` if `future` does not complete within `time`.
+pub fn wait_on_for<T>(
+    future: &mut (impl Future<Output = Result<T>> + Unpin),
+    time: Duration,
+) -> Option<Result<T>> {
+    if time.is_zero() || may_block() { block_on_for(future, time) } else { Some(wait_on(future)) }
+}
+
+fn would_block() -> Error {
+    let words =
+        "`.wait()` would block one of the node's cores, or another thread of the engine: use `.await` there";
+    Error::new(ErrorKind::Invalid, words).because(Reason::WouldBlock).unknown()
+}
+
+/// Polls `future` without waiting.
+fn look<T>(future: impl Future<Output = T>) -> Option<T> {
+    match pin!(tokio::task::unconstrained(future)).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(outcome) => Some(outcome),
+        Poll::Pending => None,
+    }
 }
 
 /// Blocks like `wait_on`, but sleeps at once: no answer crosses a network within [`SPIN`].

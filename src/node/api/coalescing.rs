@@ -2,7 +2,7 @@
 //!
 //! An answer wakes the caller, which then makes many calls in a row. If the first left at once, the others would need a
 //! second commit. So for a moment after such an answer, a group that is not full leaves only when somebody waits for it,
-//! or for a producer's batch in flight.
+//! or for any other record of its producer.
 //! A caller with one call in flight is never held, and neither is one that waits for no answers.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -42,10 +42,15 @@ impl WaiterInterest {
         if self.is_awaited() {
             return false;
         }
-        self.release.get_or_init(|| Arc::new(ReleaseWaker(release)).into());
+        self.release.get_or_init(|| waker(release));
         fence(Ordering::SeqCst);
         !self.is_awaited()
     }
+}
+
+/// Returns a waker that calls `release`.
+pub(super) fn waker(release: impl Fn() + Send + Sync + 'static) -> Waker {
+    Arc::new(ReleaseWaker(release)).into()
 }
 
 struct ReleaseWaker<F>(F);

@@ -10,7 +10,7 @@ use highwater_shards::time::Instant;
 
 use super::connection::PipelinedConnection;
 use super::handle_env::HandleEnv;
-use crate::handle::{Error, ErrorKind, Result};
+use crate::handle::{Error, ErrorKind, Reason, Result};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::consumer_heartbeat::ConsumerGroupHeartbeatRequest;
@@ -218,7 +218,9 @@ impl Coordinator {
             | E::RequestTimedOut => CoordinatorFailure::Passing(why()),
             E::StaleMemberEpoch | E::IllegalGeneration => CoordinatorFailure::StaleEpoch,
             E::UnknownMemberId | E::FencedMemberEpoch | E::GroupIdNotFound => CoordinatorFailure::Fenced,
-            E::ProducerFenced | E::InvalidProducerEpoch => lasting(ErrorKind::Invalid, REPLACED),
+            E::ProducerFenced | E::InvalidProducerEpoch => {
+                CoordinatorFailure::Lasting(self.error(ErrorKind::Invalid, REPLACED).because(Reason::Fenced))
+            }
             E::GroupAuthorizationFailed | E::TransactionalIdAuthorizationFailed => {
                 CoordinatorFailure::Lasting(Error::denied(&self.name))
             }

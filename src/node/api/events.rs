@@ -12,7 +12,7 @@ use highwater_shards::ids::NodeId;
 use tokio::sync::watch;
 
 use super::handle_env::HandleEnv;
-use crate::handle::{Error, Result, block_on_for, until_stopped, wait_on};
+use crate::handle::{Error, Result, until_stopped, wait_on, wait_on_for};
 use crate::metadata::image::{Image, Topic};
 
 /// A change in the cluster.
@@ -122,7 +122,7 @@ impl NextChange<'_> {
 
     /// Blocks this thread until something changes, or returns `None` after `time`.
     pub fn wait_for(mut self, time: Duration) -> Option<Result<Event>> {
-        block_on_for(&mut self.0, time)
+        wait_on_for(&mut self.0, time)
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -15,6 +15,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use super::Client;
 use super::connection::{ConnectionOptions, PipelinedConnection};
+use super::stop::{OrderlyStop, SharedOutcome};
 use super::timer::{Sleep, Timer};
 use super::world::{Peer, World};
 use crate::client::ANSWER_BYTES_MAX;
@@ -41,6 +42,7 @@ pub(super) struct HandleEnv {
     pub defaults: TopicDefaults,
     pub world: Arc<dyn World>,
     pub remote: Option<RemoteEnv>,
+    pub stop: OrderlyStop,
 }
 
 /// What handles have in a process without a node.
@@ -52,6 +54,10 @@ pub(super) struct RemoteEnv {
     pub preferred: AtomicUsize,
     /// Asks for the metadata of one more topic, or without one whether any node answers.
     pub lookups: mpsc::UnboundedSender<MetadataLookup>,
+    /// Ends the task that refreshes the metadata, which all handles take for a stop.
+    pub end: Arc<Notify>,
+    /// Is there from the first call of `Remote::close` on.
+    pub closed: OnceLock<SharedOutcome>,
 }
 
 pub(super) type MetadataLookup = (Option<String>, tokio::sync::oneshot::Sender<Result<()>>);

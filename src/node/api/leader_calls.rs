@@ -63,7 +63,7 @@ impl LeaderCalls {
 
     /// Sends an operation at once. The result is `None` if the partition has no leader, and an error if the topic was
     /// deleted or the engine stops. `observe` runs when the answer arrives, even if nobody waits for it any more.
-    pub fn call<F: FnOnce() + Send + 'static>(
+    pub fn call<F: FnOnce(&Answer) + Send + 'static>(
         &self,
         index: u32,
         op: Op,
@@ -71,7 +71,7 @@ impl LeaderCalls {
     ) -> impl Future<Output = Result<Option<Answer>>> + Send + use<F> {
         let (sender, answer) = oneshot::channel();
         let on_answer = move |answer| {
-            observe();
+            observe(&answer);
             // Nobody may be waiting any more.
             let _ = sender.send(answer);
         };

@@ -35,6 +35,7 @@ mod host;
 mod inbox;
 mod leader_calls;
 mod link;
+mod pacing;
 mod process;
 mod producer;
 mod protocol;
@@ -46,10 +47,12 @@ mod remote_metadata;
 mod resident;
 mod rights;
 mod routes;
+mod running;
 pub mod service;
 mod serving;
 #[doc(hidden)]
 pub mod simulated;
+mod stop;
 mod store;
 mod subscription;
 mod timer;
@@ -62,18 +65,19 @@ pub mod world;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, PartitionIndex, ShardId};
 use tokio::sync::{mpsc, watch};
 
-pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Result};
+pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Reason, Result};
 #[doc(inline)]
 pub use crate::metadata::security::acl::{Operation, Resource};
 pub use consumer::{Consumer, ConsumerBuilder, Next, Start};
 pub use events::{Event, Events, NextChange};
 pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
 pub use highwater_shards::batch::Compression;
-pub use producer::{Delivery, Full, Placed, Producer, ProducerBuilder};
+pub use producer::{Deliveries, Delivery, Full, Placed, Producer, ProducerBuilder};
 pub use protocol::{Protocol, ProtocolLimits, Session, SessionHandle};
 pub use queue::{Job, Queue, QueueBuilder};
 pub use record::{Read, Record, Records};
@@ -91,14 +95,15 @@ use handle_env::{CHANGE_TIMEOUT, HandleEnv};
 use process::Process;
 use resident::AnyResidentQueues;
 use rights::HandleRights;
+use running::{Running, RunningNode};
 use service::{Service, ServiceHandle};
 
-use crate::config::{Config, CoreClaims, LoadedConfig, Mode, Setting, Sources, check, check_values, load};
+use crate::config::{Config, LoadedConfig, Mode, Setting, Sources, check, check_values, load};
 use crate::error::{ExitStatus, Failure};
-use crate::handle::{block_on, block_on_for};
+use crate::handle::{block_on, wait_on_for};
 use crate::metadata::request::{Reply, Request};
-use crate::runtime::boot::{Addresses, Node, boot_extended, plan_cores};
-use crate::runtime::{Command, NodeError, Snapshot, ask};
+use crate::runtime::boot::{Addresses, boot_extended, plan_cores};
+use crate::runtime::{Command, CoreMask, NodeError, Snapshot, ask};
 
 /// Builds a node's configuration. It starts from the defaults and overrides individual keys.
 #[derive(Debug, Default)]
@@ -177,11 +182,14 @@ fn setting(path: &str, value: String) -> Setting {
     Setting { path: path.to_owned(), value, flag }
 }
 
-/// A running node. Dropping it stops the node; any shutdown error is then only logged.
-#[derive(Debug)]
+/// A running node. Its clones share the node, and any of them can stop it.
+///
+/// Dropping the last clone stops the node like [`Engine::stop`], and only logs an error. On one of the engine's own
+/// threads, the drop leaves that to another thread. A clone that the node itself holds, as in a [`Resident`], is never
+/// the last to be dropped, so stop such an engine explicitly.
+#[derive(Clone, Debug)]
 pub struct Engine {
-    /// The running node. `None` once it has ended and its control thread was joined.
-    node: Option<Node>,
+    running: Arc<Running>,
     addresses: Addresses,
     commands: mpsc::Sender<Command>,
     ready: watch::Receiver<bool>,
@@ -190,8 +198,6 @@ pub struct Engine {
     resident: Option<AnyResidentQueues>,
     /// Whether the topics of each of the program's services are there.
     services: BTreeMap<String, watch::Receiver<Result<()>>>,
-    farewell: Arc<farewell::Farewell>,
-    _claims: CoreClaims,
 }
 
 impl Engine {
@@ -200,10 +206,10 @@ impl Engine {
     /// # Errors
     /// See [`EngineBuilder::start`].
     pub fn start(settings: impl Settings) -> Result<Self, Failure> {
-        let mut engine = Self::launch(settings)?;
+        let engine = Self::launch(settings)?;
         match block_on(engine.ready()) {
             true => Ok(engine),
-            false => Err(engine.stop_and_join().err().unwrap_or(NodeError::ControlPanicked).into()),
+            false => Err(engine.stop().err().unwrap_or(NodeError::ControlPanicked).into()),
         }
     }
 
@@ -224,11 +230,13 @@ impl Engine {
         }
         let (plan, claims) = plan_cores(loaded)?;
         crate::runtime::boot::log_start(&loaded.config, &plan);
-        let (extensions, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
+        let helpers = CoreMask::for_helpers(&plan);
+        let (extensions, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len(), helpers)?;
         let (node, incarnation) =
             boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;
         let client = Client { commands: node.commands.clone() };
-        let process = Arc::new(Process::with_node(node.gates.clone(), node.commands.clone(), incarnation));
+        let process =
+            Arc::new(Process::with_node(node.gates.clone(), node.commands.clone(), incarnation, helpers));
         if on_cores.uses_handles() || loaded.config.cluster.mode == Mode::Cluster {
             process.start_threads();
         }
@@ -240,20 +248,25 @@ impl Engine {
             defaults: loaded.config.topic_defaults(),
             world: process,
             remote: None,
+            stop: Default::default(),
         };
         let env = Arc::new(env);
         let services = on_cores.start(&hosts, &env, &node, &loaded.config);
         Ok(Self {
-            env,
+            env: Arc::clone(&env),
             services,
             addresses: node.addresses.clone(),
             commands: node.commands.clone(),
             ready: node.ready.clone(),
             advice: advice::of(&loaded.config, &plan),
             resident,
-            farewell: Arc::clone(&hosts.farewell),
-            node: Some(node),
-            _claims: claims,
+            running: Running::new(RunningNode {
+                node,
+                env,
+                farewell: Arc::clone(&hosts.farewell),
+                claims,
+                helpers,
+            }),
         })
     }
 
@@ -299,6 +312,12 @@ impl Engine {
         self.env.image().topic(topic)?.partition(PartitionIndex(partition))?.leader
     }
 
+    /// Has the in-sync replica on the node `to` lead a partition. It also becomes the preferred replica, so that the lead
+    /// stays there.
+    pub fn move_leader(&self, topic: &str, partition: u32, to: NodeId) -> Pending<()> {
+        topic_changes::move_leader(&self.env, topic, partition, to)
+    }
+
     /// Opens a writer of transactions. An earlier one with this transactional id is ended, and its transaction aborted.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
         Transaction::open(&self.env, id, HandleRights::ALL)
@@ -310,15 +329,22 @@ impl Engine {
     /// # Errors
     /// When there is no such service, or the cluster has too few nodes for its replicas so far.
     pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
-        if let Some(mut created) = self.services.get(name).cloned() {
-            let is_final = |outcome: &Result<()>| {
-                outcome.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Exists)
-            };
-            block_on_for(&mut Box::pin(async { created.wait_for(is_final).await.is_ok() }), CHANGE_TIMEOUT);
-            created.borrow().clone()?;
-            self.env.image().topic(name).ok_or_else(|| service::deleted(name))?;
+        if let Some(created) = self.services.get(name).cloned() {
+            // Only the state at the end of the wait counts.
+            let _ = wait_on_for(&mut Pending::new(service_is_settled(created)), CHANGE_TIMEOUT);
         }
-        ServiceHandle::open(&self.env, name)
+        open_service(&self.env, name, self.services.get(name))
+    }
+
+    /// Like [`Engine::service`], without blocking.
+    pub fn service_async<S: Service>(&self, name: &str) -> Pending<ServiceHandle<S>> {
+        let (env, created, name) = (Arc::clone(&self.env), self.services.get(name).cloned(), name.to_owned());
+        Pending::new(async move {
+            if let Some(created) = created.clone() {
+                env.timeout(CHANGE_TIMEOUT, service_is_settled(created)).await;
+            }
+            open_service(&env, &name, created.as_ref())
+        })
     }
 
     /// Creates a topic like [`Engine::create_topic`], unless it exists. An existing topic keeps its settings.
@@ -402,41 +428,53 @@ impl Engine {
         async move { while ready.changed().await.is_ok() {} }
     }
 
-    /// Stops the node. The node flushes its logs, answers the requests that it has accepted, and then closes its
-    /// connections.
+    /// Stops the node, for all clones of the engine.
+    ///
+    /// The handles refuse further work and finish what they have accepted: producers send their records, commits and
+    /// calls end, and members leave their groups. That takes at most [the stop timeout](Self::set_stop_timeout). The node
+    /// then flushes its logs, answers the requests that it has accepted, and closes its connections.
     ///
     /// # Errors
-    /// When the node had already ended, or did not stop cleanly. The error says why.
-    pub fn stop(mut self) -> Result<(), NodeError> {
-        self.stop_and_join()
+    /// When the node had ended by itself or did not stop cleanly, and when the handles could not finish
+    /// ([`Reason::Unfinished`]). The node has stopped all the same. On one of the engine's own threads, this only begins
+    /// the stop, and fails with [`Reason::WouldBlock`].
+    pub fn stop(self) -> Result<(), NodeError> {
+        self.running.stop()
     }
 
     /// Stops the node like [`Engine::stop`], without blocking the calling thread.
     pub fn shutdown(self) -> Pending<()> {
-        let (done, outcome) = Pending::channel(Error::stopped);
-        // If no thread can be started, the engine is dropped, which stops it on this one.
-        let _ = std::thread::Builder::new().name("engine-stop".into()).spawn(move || {
-            // Nobody has to wait for the outcome.
-            let _ = done.send(self.stop().map_err(Error::from));
-        });
-        outcome
+        self.close()
     }
 
-    fn stop_and_join(&mut self) -> Result<(), NodeError> {
-        let Some(node) = self.node.take() else { return Ok(()) };
-        self.farewell.run(&self.env.gates);
-        // A node that has ended takes no commands, so this may fail; `join` returns why the node ended.
-        let _ = block_on(self.commands.send(Command::Stop));
-        node.control.join().unwrap_or(Err(NodeError::ControlPanicked))
+    /// Like [`Engine::shutdown`], for an engine that is borrowed or in an `Arc`. Each caller gets the outcome.
+    pub fn close(&self) -> Pending<()> {
+        self.running.close()
+    }
+
+    /// Sets how long a stop waits for the handles. The default is 10 s.
+    pub fn set_stop_timeout(&self, time: Duration) {
+        self.env.stop.set_timeout(time);
     }
 }
 
-impl Drop for Engine {
-    fn drop(&mut self) {
-        if let Err(error) = self.stop_and_join() {
-            highwater_base::error!(%error, "the node did not stop cleanly");
-        }
+/// Waits until the topics of one of the program's services are there, or cannot be created any more.
+async fn service_is_settled(mut created: watch::Receiver<Result<()>>) -> Result<()> {
+    let is_final =
+        |outcome: &Result<()>| outcome.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Exists);
+    created.wait_for(is_final).await.map(drop).map_err(|_| Error::stopped())
+}
+
+fn open_service<S: Service>(
+    env: &Arc<HandleEnv>,
+    name: &str,
+    created: Option<&watch::Receiver<Result<()>>>,
+) -> Result<ServiceHandle<S>> {
+    if let Some(created) = created {
+        created.borrow().clone()?;
+        env.image().topic(name).ok_or_else(|| service::deleted(name))?;
     }
+    ServiceHandle::open(env, name)
 }
 
 /// Sends requests to a running node.

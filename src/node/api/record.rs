@@ -52,6 +52,13 @@ impl<'a> Record<'a> {
         self
     }
 
+    /// Adds a header whose name need not be text, and whose value may be null.
+    #[must_use]
+    pub fn raw_header(mut self, name: &'a [u8], value: Option<&'a [u8]>) -> Self {
+        self.headers.push((name, value));
+        self
+    }
+
     /// Sets the partition. By default the key determines it, and records without a key rotate over all partitions.
     #[must_use]
     pub fn partition(mut self, partition: u32) -> Self {
@@ -90,6 +97,27 @@ impl<'a> Record<'a> {
             headers: self.headers.iter().map(|(name, value)| (name.to_vec(), value.map(owned))).collect(),
             partition: self.partition,
             timestamp_ms: self.timestamp_ms,
+        }
+    }
+}
+
+/// Forwards a record with its key, value, timestamp and headers. The partition is chosen anew.
+impl<'a> From<Read<'a>> for Record<'a> {
+    fn from(read: Read<'a>) -> Self {
+        let (headers, timestamp_ms) = (read.headers().collect(), Some(read.timestamp_ms));
+        Self { key: read.key(), value: read.value(), headers, partition: None, timestamp_ms }
+    }
+}
+
+/// Forwards a job like a record that was read.
+impl<'a> From<&'a super::Job> for Record<'a> {
+    fn from(job: &'a super::Job) -> Self {
+        Self {
+            key: job.key.as_deref(),
+            value: job.value.as_deref(),
+            headers: job.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect(),
+            partition: None,
+            timestamp_ms: Some(job.timestamp_ms),
         }
     }
 }
@@ -240,7 +268,7 @@ impl Records {
     }
 
     /// Returns the records in order.
-    pub fn iter(&self) -> impl Iterator<Item = Read<'_>> {
+    pub fn iter(&self) -> impl Iterator<Item = Read<'_>> + Send {
         self.batches.iter().flat_map(move |(header, plain)| {
             let base = header.base().unwrap_or_default();
             let records = batch::Records::new(header, plain).map_while(std::result::Result::ok);
@@ -258,7 +286,7 @@ impl Records {
 
 impl<'a> IntoIterator for &'a Records {
     type Item = Read<'a>;
-    type IntoIter = Box<dyn Iterator<Item = Read<'a>> + 'a>;
+    type IntoIter = Box<dyn Iterator<Item = Read<'a>> + Send + 'a>;
 
     fn into_iter(self) -> Self::IntoIter {
         Box::new(self.iter())
@@ -318,7 +346,7 @@ impl<'a> Read<'a> {
     }
 
     /// Returns the names and values of the headers, in the order in which they were added.
-    pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + use<'a> {
+    pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Send + use<'a> {
         self.record.headers()
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
 use tokio::sync::mpsc;
@@ -10,6 +11,7 @@ use super::handle_env::HandleEnv;
 use super::process::Process;
 use super::rights::HandleRights;
 use super::service::{Service, ServiceHandle};
+use super::stop::SharedOutcome;
 use super::world::World;
 use super::{
     ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote_metadata, topic_changes,
@@ -55,13 +57,21 @@ impl RemoteBuilder {
     /// # Errors
     /// When none does, or the login is refused.
     pub fn connect(self) -> Result<Remote> {
+        block_on(self.connect_async())
+    }
+
+    /// Like [`Self::connect`], without blocking.
+    pub fn connect_async(self) -> Pending<Remote> {
         let process = Arc::new(Process::without_node(self.access));
         if !process.start_threads() {
-            return Err(Error::new(ErrorKind::Environment, "the client cannot start its thread"));
+            return Pending::ready(Err(Error::new(
+                ErrorKind::Environment,
+                "the client cannot start its thread",
+            )));
         }
         let env = start(process, self.addresses);
-        env.remote.iter().try_for_each(|remote| block_on(remote.look_up(None)))?;
-        Ok(Remote { env })
+        let answered = env.remote.as_ref().expect("it has no node").look_up(None);
+        Pending::new(async move { answered.await.map(|()| Remote { env }) })
     }
 }
 
@@ -93,10 +103,17 @@ impl Remote {
     /// # Errors
     /// When there is no such service, or the user may not see it.
     pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
-        let reword =
-            |error: Error| if error.kind() == ErrorKind::Unknown { Error::no_service(name) } else { error };
-        self.env.load_topic_blocking(name).map_err(reword)?;
+        self.env.load_topic_blocking(name).map_err(|error| about_service(error, name))?;
         ServiceHandle::open(&self.env, name)
+    }
+
+    /// Like [`Self::service`], without blocking.
+    pub fn service_async<S: Service>(&self, name: &str) -> Pending<ServiceHandle<S>> {
+        let (env, name) = (Arc::clone(&self.env), name.to_owned());
+        Pending::begun(async move {
+            env.load_topic(&name).await.map_err(|error| about_service(error, &name))?;
+            ServiceHandle::open(&env, &name)
+        })
     }
 
     /// Like [`Engine::producer`](super::Engine::producer), but `open` blocks until a node has described the topic.
@@ -122,8 +139,15 @@ impl Remote {
         self.env.load_topic_blocking(topic).map(|()| QueueBuilder::new(&self.env, group, topic))
     }
 
+    /// Like [`Self::queue`], without blocking.
+    pub fn queue_async(&self, group: &str, topic: &str) -> Pending<QueueBuilder> {
+        let (env, builder, topic) =
+            (Arc::clone(&self.env), QueueBuilder::new(&self.env, group, topic), topic.to_owned());
+        Pending::begun(async move { env.load_topic(&topic).await.map(|()| builder) })
+    }
+
     /// Like [`Engine::transaction`](super::Engine::transaction). The first record for a topic blocks until a node has
-    /// described it.
+    /// described it, unless [`Transaction::add_topic`] has asked before.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
         Transaction::open(&self.env, id, HandleRights::ALL)
     }
@@ -147,6 +171,35 @@ impl Remote {
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
         topic_changes::trim(&self.env, topic, partition, before)
     }
+
+    /// Finishes what the handles of this client and its clones have accepted, as [`Engine::stop`](super::Engine::stop)
+    /// does, and then ends them. Dropping a `Remote` ends no handle.
+    pub fn close(&self) -> Pending<()> {
+        close(&self.env)
+    }
+
+    /// Sets how long [`Self::close`] waits for the handles. The default is 10 s.
+    pub fn set_stop_timeout(&self, time: Duration) {
+        self.env.stop.set_timeout(time);
+    }
+}
+
+fn about_service(error: Error, name: &str) -> Error {
+    if error.kind() == ErrorKind::Unknown { Error::no_service(name) } else { error }
+}
+
+pub(super) fn close(env: &Arc<HandleEnv>) -> Pending<()> {
+    let (remote, outcome) = (env.remote.as_ref().expect("it has no node"), SharedOutcome::default());
+    if remote.closed.set(outcome.clone()).is_ok() {
+        let (own, finished, end) = (Arc::clone(env), env.stop.finish(&env.world), Arc::clone(&remote.end));
+        env.spawn(async move {
+            let finished = finished.await;
+            end.notify_one();
+            let _ = own.unless_stopped(std::future::pending::<()>()).await;
+            outcome.set(finished);
+        });
+    }
+    Pending::new(remote.closed.get().expect("it is set now").get())
 }
 
 /// Starts the tasks of a process without a node. They end with its last handle.
@@ -163,5 +216,6 @@ pub(super) fn start(world: Arc<dyn World>, addresses: Vec<String>) -> Arc<Handle
         defaults: Default::default(),
         world,
         remote: Some(remote),
+        stop: Default::default(),
     })
 }

@@ -36,15 +36,15 @@ const RETIRED_MAX: usize = 1024;
 const FIRST_VERSION_WITH_IDS: i16 = 10;
 const RESOURCE_TOPIC: i8 = 2;
 
-/// Starts the task, which ends when the first result is dropped.
+/// Starts the task, which ends when the first result is dropped or says so.
 pub(super) fn start(
     world: &Arc<dyn World>,
     addresses: Vec<String>,
 ) -> (RemoteEnv, watch::Receiver<Arc<Image>>) {
     let (images, seen) = watch::channel(Arc::default());
     let (lookups, asked) = mpsc::unbounded_channel();
-    let (stale, overdue, preferred) = Default::default();
-    let remote = RemoteEnv { stale, overdue, preferred, lookups };
+    let (stale, overdue, preferred, end, closed) = Default::default();
+    let remote = RemoteEnv { stale, overdue, preferred, lookups, end, closed };
     let refresher = MetadataRefresher {
         world: Arc::clone(world),
         nodes: addresses.into_iter().map(|address| (address, None)).collect(),
@@ -55,7 +55,17 @@ pub(super) fn start(
         refreshed_at: Instant::ZERO,
         settings_at: Instant::ZERO,
     };
-    world.spawn(Box::pin(refresher.run(asked, Arc::clone(&remote.stale), Arc::clone(&remote.overdue))));
+    let (end, refresh) = (
+        Arc::clone(&remote.end),
+        refresher.run(asked, Arc::clone(&remote.stale), Arc::clone(&remote.overdue)),
+    );
+    world.spawn(Box::pin(async move {
+        tokio::select! {
+            biased;
+            () = end.notified() => {}
+            () = refresh => {}
+        }
+    }));
     (remote, seen)
 }
 

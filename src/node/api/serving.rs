@@ -27,6 +27,7 @@ use crate::handle::{Error, ErrorKind};
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
+use crate::runtime::CoreMask;
 use crate::runtime::boot::Node;
 use crate::runtime::fronts::{Protocol, ShardExtensions};
 
@@ -64,10 +65,10 @@ impl fmt::Debug for Serving {
     }
 }
 
-/// Sets up the application's `Resident` objects, given the number of shards. Returns their request queues, and the
-/// function that makes them.
+/// Sets up the application's `Resident` objects, given the number of shards and the cores of helper threads. Returns
+/// their request queues, and the function that makes them.
 type PrepareResidents =
-    Arc<dyn Fn(&Config, usize) -> std::io::Result<(AnyResidentQueues, MakeGuest)> + Send + Sync>;
+    Arc<dyn Fn(&Config, usize, CoreMask) -> std::io::Result<(AnyResidentQueues, MakeGuest)> + Send + Sync>;
 type MakeGuest = Box<dyn Fn(ShardId) -> Box<dyn Guest> + Send + Sync>;
 
 impl Config {
@@ -316,8 +317,8 @@ impl Serving {
     #[must_use]
     pub fn resident<R: Resident>(mut self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Self {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);
-        let prepare = move |config: &Config, shards| {
-            let (waiting, guest) = resident::prepare(Arc::clone(&make), config, shards)?;
+        let prepare = move |config: &Config, shards, helpers| {
+            let (waiting, guest) = resident::prepare(Arc::clone(&make), config, shards, helpers)?;
             Ok((Arc::new(waiting) as AnyResidentQueues, Box::new(guest) as MakeGuest))
         };
         self.on_cores.resident = Some(Arc::new(prepare));
@@ -334,16 +335,21 @@ impl Serving {
 }
 
 impl OnCores {
-    pub(super) fn prepare(&self, config: &Config, shards: usize) -> Result<PreparedExtensions, Failure> {
-        let resident =
-            self.resident.as_ref().map(|prepare| prepare(config, shards)).transpose().map_err(|error| {
-                Failure::new(
-                    ExitStatus::Environment,
-                    format!("cannot start the thread that saves residents: {error}"),
-                )
-            })?;
+    pub(super) fn prepare(
+        &self,
+        config: &Config,
+        shards: usize,
+        helpers: CoreMask,
+    ) -> Result<PreparedExtensions, Failure> {
+        let resident = self.resident.as_ref().map(|prepare| prepare(config, shards, helpers));
+        let resident = resident.transpose().map_err(|error| {
+            Failure::new(
+                ExitStatus::Environment,
+                format!("cannot start the thread that saves residents: {error}"),
+            )
+        })?;
         let (waiting, resident) = resident.unzip();
-        let hosts = HostsShared::new(config.storage.data_dir.clone(), shards);
+        let hosts = HostsShared::new(config.storage.data_dir.clone(), shards, helpers);
         let memory = Memory::plan(config, memory_limit(), shards);
         let tails = Arc::default();
         let listening = self.protocols.iter().enumerate().map(|(index, protocol)| match protocol {

@@ -32,7 +32,8 @@ impl Handles {
         defaults: TopicDefaults,
     ) -> Self {
         let client = Client { commands };
-        Self(Arc::new(HandleEnv { node, images, gates: Vec::new(), client, defaults, world, remote: None }))
+        let (gates, remote, stop) = Default::default();
+        Self(Arc::new(HandleEnv { node, images, gates, client, defaults, world, remote, stop }))
     }
 
     /// For a process without a node, which dials these addresses first.
@@ -43,6 +44,16 @@ impl Handles {
     /// Fetches a topic's metadata. Without a node this must succeed before a handle is opened, which would block.
     pub async fn load_topic(&self, topic: &str) -> Result<()> {
         self.0.load_topic(topic).await
+    }
+
+    /// Runs the handles' part of a stop within `time`. Without a node, this is `Remote::close`.
+    pub fn finish(&self, time: std::time::Duration) -> Pending<()> {
+        self.0.stop.set_timeout(time);
+        if self.0.remote.is_some() {
+            remote::close(&self.0)
+        } else {
+            Pending::new(self.0.stop.finish(&self.0.world))
+        }
     }
 
     /// Returns the metadata that the handles go by.

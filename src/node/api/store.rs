@@ -10,7 +10,7 @@ use futures_util::Stream;
 
 use super::events::ImageWatcher;
 use super::handle_env::HandleEnv;
-use crate::handle::{Error, Pending, Result, block_on_for, wait_on};
+use crate::handle::{Error, Pending, Result, wait_on, wait_on_for};
 use crate::metadata::collect::Collect as _;
 use crate::metadata::key_values::{KeyValues, StoreOp};
 use crate::metadata::request::{Reply, Request, Why};
@@ -146,7 +146,7 @@ impl<T> Upcoming<'_, T> {
 
     /// Blocks this thread until the item is there, or returns `None` after `time`.
     pub fn wait_for(mut self, time: std::time::Duration) -> Option<Result<T>> {
-        block_on_for(&mut self, time)
+        wait_on_for(&mut self, time)
     }
 }
 

@@ -1,16 +1,18 @@
-//! Creates, deletes and trims topics, for an engine, a session or a remote client.
+//! Creates, deletes and trims topics and moves their leaders, for an engine, a session or a remote client.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_shards::ids::{Offset, PartitionIndex};
+use highwater_shards::ids::{NodeId, Offset, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError};
 
 use super::handle_env::{CHANGE_TIMEOUT, HandleEnv};
 use super::leader_calls::LeaderCalls;
 use super::{Topic, remote_changes, service};
 use crate::handle::{Error, ErrorKind, Pending, Result};
-use crate::metadata::request::{Reply, Request, TopicRef};
+use crate::metadata::command::ElectionKind;
+use crate::metadata::image::Image;
+use crate::metadata::request::{PartitionRef, Reassignment, Reply, Request, TopicRef, Why};
 use crate::metadata::topic_config::partition_config;
 
 const RETRY: Duration = Duration::from_millis(100);
@@ -90,7 +92,7 @@ pub(super) fn trim(env: &Arc<HandleEnv>, topic: &str, partition: u32, before: u6
             let leaders = leaders_to_trim(&env, &name, partition).await?;
             loop {
                 let error =
-                    match leaders.call(partition, Op::DeleteRecords { before, deadline }, || ()).await? {
+                    match leaders.call(partition, Op::DeleteRecords { before, deadline }, |_| ()).await? {
                         Some(Answer::Deleted(Ok(_))) => return Ok(()),
                         // A process without a node knows no cleanup policy, so the leader judges.
                         Some(Answer::Deleted(Err(PartitionError::InvalidBatch))) => {
@@ -109,6 +111,62 @@ pub(super) fn trim(env: &Arc<HandleEnv>, topic: &str, partition: u32, before: u6
         let trimmed = env.unless_stopped(env.timeout(deadline.since(env.now()), trimming)).await?;
         trimmed.unwrap_or(Err(failure))
     })
+}
+
+pub(super) fn move_leader(env: &Arc<HandleEnv>, topic: &str, partition: u32, to: NodeId) -> Pending<()> {
+    let (own, partition) =
+        (Arc::clone(env), PartitionRef { topic: topic.to_owned(), index: PartitionIndex(partition) });
+    in_background(env, async move {
+        let (env, timeout) = (own, CHANGE_TIMEOUT);
+        let replicas = Some(replicas_led_by(&env, &partition, to)?);
+        // Otherwise the lead would soon go back to the preferred replica.
+        let partitions = vec![Reassignment { partition: partition.clone(), replicas }];
+        match env.client.ask(Request::Reassign { partitions, timeout }).await {
+            Some(Reply::Reassign(mut all)) if all.len() == 1 => all.remove(0).map_err(Error::refused)?,
+            _ => return Err(Error::stopped()),
+        }
+        let elect = Request::ElectLeaders {
+            kind: ElectionKind::Preferred,
+            partitions: Some(vec![partition.clone()]),
+            timeout,
+        };
+        let Some(Reply::ElectLeaders(elected)) = env.client.ask(elect).await else {
+            return Err(Error::stopped());
+        };
+        match elected.and_then(|all| all.into_iter().try_for_each(|(_, elected)| elected)) {
+            Err(refusal) if refusal.why == Why::PreferredLeaderNotAvailable => {
+                return Err(Error::new(ErrorKind::NotAvailable, refusal.message));
+            }
+            Err(refusal) if refusal.why != Why::ElectionNotNeeded => return Err(Error::refused(refusal)),
+            _ => {}
+        }
+        let (mut images, PartitionRef { topic, index }) = (env.images.clone(), partition);
+        let leader = |image: &Image| image.topic(&topic)?.partition(index)?.leader;
+        let is_led = async { images.wait_for(|image| leader(image) == Some(to)).await.is_ok() };
+        let words = || format!("node {to} was elected, but the lead has moved on");
+        let is_led = env.timeout(timeout, is_led).await == Some(true);
+        is_led
+            .then_some(())
+            .ok_or_else(|| Error::new(ErrorKind::NotAvailable, words()).about(&topic, index.0))
+    })
+}
+
+/// Returns a partition's replicas with `to` first.
+fn replicas_led_by(
+    env: &HandleEnv,
+    PartitionRef { topic, index }: &PartitionRef,
+    to: NodeId,
+) -> Result<Vec<NodeId>> {
+    let (image, error) = (env.image(), |kind, why: &str| Error::new(kind, why).about(topic, index.0));
+    let state = image.topic(topic).and_then(|topic| topic.partition(*index));
+    let state = state.ok_or_else(|| error(ErrorKind::Unknown, "there is no such partition"))?;
+    if !state.replicas.contains(&to) {
+        return Err(error(ErrorKind::Invalid, &format!("node {to} has no replica, so it cannot lead")));
+    } else if state.is_reassigned() || !state.isr.contains(&to) {
+        let why = format!("its replicas are moving, or node {to} is not in sync; try again later");
+        return Err(error(ErrorKind::NotAvailable, &why));
+    }
+    Ok(std::iter::once(to).chain(state.replicas.iter().copied().filter(|other| *other != to)).collect())
 }
 
 fn untrimmable(name: &str) -> Error {

@@ -75,7 +75,8 @@ pub fn show_cores<'a>(cores: impl IntoIterator<Item = &'a CoreId>) -> String {
 pub struct HostCpus {
     /// Cores that the kernel has online, whether or not this process may use them.
     pub online: BTreeSet<CoreId>,
-    /// Cores on which the affinity mask (taskset, cpuset) lets this process run.
+    /// Cores on which the main thread's affinity mask (taskset, cpuset) lets this process run. A start adds the cores
+    /// that the configuration pins threads to, as far as the cpuset allows them.
     pub allowed: BTreeSet<CoreId>,
     /// Cores to which another node on this host has pinned a thread.
     pub claimed: BTreeSet<CoreId>,

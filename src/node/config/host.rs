@@ -1,8 +1,8 @@
 //! Detects the CPU cores and memory available to this process. Also takes an advisory lock (a *claim*) on each
 //! core that the node pins a thread to. Other nodes on the host avoid claimed cores.
 //!
-//! This I/O code runs once on the main thread, before the control thread and the shards start. It changes no host
-//! settings, and the claims end with the process.
+//! This I/O code runs once, before the control thread and the shards start. It changes no host settings, and the
+//! claims end with the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -45,20 +45,26 @@ impl HostCpus {
     /// locks as long as the node runs.
     pub fn detect() -> (Self, CoreClaims) {
         let mut host = Self::read();
+        let claims = host.claim();
+        (host, claims)
+    }
+
+    /// Locks each free, usable core, and adds the others to `claimed`.
+    pub(crate) fn claim(&mut self) -> CoreClaims {
         let mut claims = CoreClaims::default();
         // Two nodes that start together may each lock only some of the cores. Each then finds cores taken and
         // leaves its threads unpinned, which is safe.
-        for core in host.allowed.intersection(&host.online) {
+        for core in self.allowed.intersection(&self.online) {
             let name = format!("highwater/pinned-core/{core}");
             let address = SocketAddr::from_abstract_name(name).expect("the name is far below 108 bytes");
             match UnixDatagram::bind_addr(&address) {
                 Ok(socket) => _ = claims.held.insert(*core, socket),
-                Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => _ = host.claimed.insert(*core),
+                Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => _ = self.claimed.insert(*core),
                 // Without abstract sockets, as in a sandbox, this node cannot see the claims of other nodes.
                 Err(_) => break,
             }
         }
-        (host, claims)
+        claims
     }
 
     /// Like [`HostCpus::detect`], but does not check which CPU cores other nodes on this host have reserved, and
@@ -68,6 +74,7 @@ impl HostCpus {
             let count = std::thread::available_parallelism().map_or(1, |n| n.get());
             (0..u16::try_from(count).unwrap_or(CoreId::MAX.0)).map(CoreId).collect_tree::<BTreeSet<_>>()
         };
+        // This file describes the main thread, whichever thread reads it.
         let allowed =
             text("/proc/self/status").and_then(|status| allowed_in_status(&status)).unwrap_or_else(fallback);
         let online = text("/sys/devices/system/cpu/online")

@@ -394,8 +394,8 @@ pub enum CleanupPolicy {
 }
 
 /// The `cores` section: which threads run on which cores. [`CorePlan::resolve`] picks the actual cores from those
-/// that are usable, which means online and in the process's affinity mask. A field is `None` if the configuration
-/// says `auto`.
+/// that are usable, which means online and in the main thread's affinity mask. Cores that `control` and `shards` name
+/// may lie outside that mask. A field is `None` if the configuration says `auto`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Cores {
     /// The core of the control thread. `None` means the first usable core that is not listed in `shards`.

@@ -1,4 +1,4 @@
-//! Starts a node, on the caller's thread. If any step fails, nothing is left running.
+//! Starts a node while the caller waits. If any step fails, nothing is left running.
 //!
 //! 1. Lock the data directory.
 //! 2. Open the local database and the metadata log.
@@ -20,8 +20,9 @@ use tokio::sync::{mpsc, watch};
 pub use super::ask;
 use super::certificates::Certificates;
 use super::cluster::balancer::BalancerSetup;
-use super::cluster::{ClusterSetup, PeersSetup};
+use super::cluster::{ClusterSetup, ControlAffinity, PeersSetup};
 use super::control_core::{self, ControlCore};
+use super::core_mask::{CoreMask, can_pin_to};
 use super::data_dir::DataDir;
 use super::io_backend::{IoStatus, executors_of};
 use super::logins::LoginSetup;
@@ -62,7 +63,16 @@ pub(crate) fn log_start(config: &Config, plan: &CorePlan) {
 /// tells other nodes on this host that the pinned cores are in use. Dropping it releases the cores.
 #[cfg_attr(not(internals), doc(hidden))]
 pub fn plan_cores(loaded: &LoadedConfig) -> Result<(CorePlan, CoreClaims), Failure> {
-    let (host, mut claims) = HostCpus::detect();
+    let (mut host, wanted) = (HostCpus::read(), &loaded.config.cores);
+    if wanted.pin != Some(false) {
+        // With `isolcpus`, the cores that are meant for pinned threads are outside the main thread's mask.
+        for &core in wanted.control.iter().chain(wanted.shards.iter().flatten()) {
+            if !host.allowed.contains(&core) && can_pin_to(core) {
+                host.allowed.insert(core);
+            }
+        }
+    }
+    let mut claims = host.claim();
     let plan = shard_count::plan(&loaded.config, &host, ProcessLimits::of_process())
         .map_err(|e| Failure::new(ExitStatus::Environment, e.to_string()))?;
     let (shards, cores) = (plan.shards.len(), host.allowed.intersection(&host.online).count());
@@ -164,6 +174,22 @@ pub(crate) fn boot_extended(
     extensions: &ShardExtensions,
     executors: Option<Executors>,
 ) -> Result<(Node, Incarnation), NodeError> {
+    CoreMask::for_start(plan)
+        .run(|| boot_on_this_thread(config, plan, extensions, executors))
+        .map_err(no_thread)?
+}
+
+fn no_thread(error: std::io::Error) -> NodeError {
+    NodeError::Resources(error.to_string())
+}
+
+fn boot_on_this_thread(
+    config: &Config,
+    plan: &CorePlan,
+    extensions: &ShardExtensions,
+    executors: Option<Executors>,
+) -> Result<(Node, Incarnation), NodeError> {
+    let helpers = CoreMask::for_helpers(plan);
     let listening = extensions.protocols.iter().filter(|protocol| protocol.address.is_some()).count();
     if listening > PROTOCOLS_MAX {
         let why = format!("a node serves at most {PROTOCOLS_MAX} protocols of the program, not {listening}");
@@ -205,12 +231,12 @@ pub(crate) fn boot_extended(
     #[cfg(feature = "remote")]
     let bucket = super::bucket::OpenedBucket::new(&config.storage.remote, storage.is_new())?;
     let first_id = metadata_files::first_producer_id_after_restore(data_dir.path(), &image);
+    let (disk, is_new) = (storage.disk(), storage.is_new());
     let (events_sender, mut events) = mpsc::unbounded_channel();
     // The channel needs no bound: the store sends one event for
     // each work item that it gets, and their number is bounded.
-    let mut opened = unstarted.begin(storage.disk(), storage.is_new(), move |event| {
-        let _ = events_sender.send(event);
-    })?;
+    let start_store = move || unstarted.begin(disk, is_new, move |event| _ = events_sender.send(event));
+    let mut opened = helpers.run(start_store).map_err(no_thread)??;
     if let Some(owner) = DataDirOwner::of(&opened.identity, log_dir_id) {
         owner.persist(data_dir.path());
     }
@@ -350,17 +376,17 @@ pub(crate) fn boot_extended(
         super::admin::prepare(config, admin, local, commands.clone(), images.clone(), &core.certificates);
     #[cfg(not(feature = "metrics"))]
     let start_admin = Ok;
-    let core_id = plan.control.map(|core| usize::from(core.0));
+    let pin = ControlAffinity { to: plan.control.map(|core| usize::from(core.0)), helpers };
     let remedy = MetadataRemedy::of(config);
-    let control = std::thread::Builder::new()
-        .name("control".into())
-        .spawn(move || {
-            let ended = control_core::run(core, cluster, logins, core_id, start_admin);
+    let control = helpers
+        .spawn("control", move || {
+            crate::handle::forbid_blocking();
+            let ended = control_core::run(core, cluster, logins, pin, start_admin);
             let ended = ended.map_err(|error| remedy.explain(error, cluster_to_rejoin.is_some()));
             drop(until_ended);
             ended
         })
-        .map_err(|error| NodeError::Resources(error.to_string()))?;
+        .map_err(no_thread)?;
     Ok((Node { addresses, commands, ready, images, gates, control }, incarnation))
 }
 

@@ -92,23 +92,18 @@ pub(super) fn run(
     core: ControlCore,
     setup: ClusterSetup,
     logins: LoginSetup,
-    pin_to: Option<usize>,
+    pin: ControlAffinity,
     start_admin: impl FnOnce(ClusterDriver) -> Result<ClusterDriver, NodeError>,
 ) -> Result<(), NodeError> {
     let failed = |error: &dyn std::fmt::Display| NodeError::Resources(error.to_string());
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    let anywhere = rustix::thread::sched_getaffinity(None).map_err(|error| failed(&error))?;
-    let pin = ControlAffinity { to: pin_to, anywhere };
     // A new thread inherits the affinity of its creator. Threads
-    // that wait for the disk must not run on the control core.
-    builder.on_thread_start(move || {
-        // If this is not allowed, the new thread shares the core of the control thread, which is slower but works.
-        let _ = rustix::thread::sched_setaffinity(None, &anywhere);
-    });
+    // that wait for the disk must not be pinned to the control core.
+    builder.on_thread_start(move || pin.helpers.apply());
     let runtime = builder.enable_all().build().map_err(|error| failed(&error))?;
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime, async move {
-        pin.hold()?;
+        pin.hold();
         let cluster = start_admin(ClusterDriver::new(setup, pin)?)?;
         #[cfg(feature = "tls")]
         cluster.use_certificate(&core.certificates);

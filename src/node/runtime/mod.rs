@@ -12,6 +12,7 @@ pub mod bucket;
 pub mod certificates;
 mod cluster;
 mod control_core;
+mod core_mask;
 #[doc(hidden)]
 pub mod data_dir;
 mod data_dir_reader;
@@ -47,6 +48,7 @@ pub mod swim;
 
 pub(crate) use self::cluster::NodeClient;
 pub use self::cluster::balancer::BALANCER_SCHEMA;
+pub(crate) use self::core_mask::CoreMask;
 pub use self::{
     certificates::CertificateStats,
     cluster::{GossipView, KafkaRoute, KeyChange, KeySecret, MemberInfo, Order},

@@ -298,6 +298,10 @@ pub enum NodeError {
     /// The control core's thread panicked, which is a bug.
     #[error("the control core panicked, which is a bug; please report it with the log")]
     ControlPanicked,
+    /// An engine's stop could not finish the work of the program's handles, could not wait on the calling thread, or
+    /// repeats the error of an earlier stop. [`Error::reason`](crate::handle::Error::reason) tells these apart.
+    #[error(transparent)]
+    Handles(crate::handle::Error),
 }
 
 impl NodeError {
@@ -332,8 +336,20 @@ impl NodeError {
             | Self::Reshard(_)
             | Self::Shard { .. }
             | Self::Control(_)
+            | Self::Handles(_)
             | Self::Late(_) => ExitStatus::Storage,
             Self::ShardPanicked { .. } | Self::ControlPanicked => ExitStatus::Storage,
+        }
+    }
+
+    pub(crate) fn to_handle_error(&self) -> crate::handle::Error {
+        let error = crate::handle::Error::from(Failure::new(self.exit_status(), self.to_string()));
+        match self {
+            Self::Handles(error) => error.clone(),
+            Self::ShardPanicked { .. } | Self::ControlPanicked => {
+                error.because(crate::handle::Reason::Panicked)
+            }
+            _ => error,
         }
     }
 }
@@ -346,6 +362,6 @@ impl From<NodeError> for Failure {
 
 impl From<NodeError> for crate::handle::Error {
     fn from(error: NodeError) -> Self {
-        Failure::from(error).into()
+        error.to_handle_error()
     }
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::sync::mpsc;
 
+use super::core_mask::CoreMask;
 use crate::config::CorePlan;
 
 /// The shards' answers, each with the number of its shard.
@@ -21,25 +21,12 @@ pub(super) fn enter(gates: &[Gate]) -> (Vec<Visitor>, AnswerInbox) {
 
 /// Starts a thread that yields to the shards, as do the threads that it starts.
 pub(super) fn spawn(name: &str, plan: &CorePlan, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    let cores = spare_cores(plan);
     let run = move || {
-        // Where either is not allowed, the thread only competes with the shards.
-        _ = cores.map(|cores| sched_setaffinity(None, &cores));
+        // Where this is not allowed, the thread only competes with the shards.
         _ = rustix::process::nice(10);
         run();
     };
-    std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
-}
-
-/// Returns the cores on which no shard is pinned, if there are any.
-fn spare_cores(plan: &CorePlan) -> Option<CpuSet> {
-    let mut cores = sched_getaffinity(None).ok()?;
-    for taken in [plan.shards.clone(), vec![plan.control]] {
-        let mut fewer = cores;
-        taken.iter().flatten().for_each(|core| fewer.unset(core.0.into()));
-        cores = if fewer.count() > 0 { fewer } else { cores };
-    }
-    Some(cores)
+    CoreMask::for_helpers(plan).without(&plan.control).spawn(name, run).map(drop)
 }
 
 struct ShardAnswerSender(usize, mpsc::UnboundedSender<(usize, Token, Answer)>);

@@ -1,11 +1,13 @@
 //! An in-process consumer that reads all partitions of a topic concurrently.
 
+mod offsets;
 mod position;
 mod watches;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -29,7 +31,9 @@ use super::record::Records;
 use super::rights::HandleRights;
 use super::routes::LeaderRoutes;
 use super::timer::Timer;
-use crate::handle::{Error, ErrorKind, Result, block_on_for, until_stopped, wait_on};
+use crate::handle::{
+    Error, ErrorKind, Pending, Reason, Result, block_on_for, until_stopped, wait_on, wait_on_for,
+};
 use crate::metadata::security::acl::{Operation, Resource};
 
 /// Backoff before retrying a failed read of a partition.
@@ -101,21 +105,49 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Opens the consumer. This blocks only for [`Start::Latest`], and briefly.
+    /// Opens the consumer. In a node this blocks only for [`Start::Latest`], and briefly.
     ///
     /// # Errors
     /// When there is no such topic or partition.
-    pub fn open(mut self) -> Result<Consumer> {
+    pub fn open(self) -> Result<Consumer> {
+        self.load_topics_blocking()?;
+        let mut consumer = self.open_loaded()?;
+        consumer.resolve_latest();
+        Ok(consumer)
+    }
+
+    /// Like [`Self::open`], without blocking.
+    pub fn open_async(self) -> Pending<Consumer> {
+        Pending::begun(async move {
+            for topic in self.topics() {
+                self.env.load_topic(topic).await?;
+            }
+            let mut consumer = self.open_loaded()?;
+            let (env, since_ms) = (Arc::clone(&consumer.env), consumer.env.wall_ms());
+            env.timeout(END_LOOKUP_TIMEOUT, poll_fn(|cx| consumer.poll_latest(cx))).await;
+            consumer.settle_latest(since_ms);
+            Ok(consumer)
+        })
+    }
+
+    fn topics(&self) -> std::iter::Chain<std::iter::Once<&String>, std::slice::Iter<'_, String>> {
+        std::iter::once(&self.topic).chain(&self.more)
+    }
+
+    pub(super) fn load_topics_blocking(&self) -> Result<()> {
+        self.topics().try_for_each(|topic| self.env.load_topic_blocking(topic))
+    }
+
+    fn open_loaded(mut self) -> Result<Consumer> {
         let (start, partitions, more) = (self.start, self.partitions.take(), std::mem::take(&mut self.more));
         self.ahead_bytes /= 1 + more.len();
-        let more =
-            more.into_iter().map(|topic| Self { topic, ..self.clone() }.open()).collect::<Result<_>>()?;
+        let more = more.into_iter().map(|topic| Self { topic, ..self.clone() }.open_loaded());
+        let more = more.collect::<Result<_>>()?;
         let Some(partitions) = partitions else {
             return Ok(Consumer { more, ..self.open_in(Some(start), Some(Start::Earliest))? });
         };
         let mut consumer = Consumer { more, ..self.open_unassigned()? };
         partitions.into_iter().try_for_each(|partition| consumer.change(partition, Some(start.into())))?;
-        consumer.resolve_latest();
         Ok(consumer)
     }
 
@@ -139,7 +171,6 @@ impl ConsumerBuilder {
 
     fn open_in(self, start: Option<Start>, start_of_new: Option<Start>) -> Result<Consumer> {
         self.rights.check(&self.env, Operation::Read, Resource::Topic(&self.topic))?;
-        self.env.load_topic_blocking(&self.topic)?;
         let image_changed = image_changed(&self.env);
         let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
@@ -160,6 +191,7 @@ impl ConsumerBuilder {
             partitions: (0..count).map(|_| PartitionReader::new(start.map(Origin::from), 0)).collect(),
             due: Vec::new(),
             ended: None,
+            has_reported_end: false,
             ready: VecDeque::new(),
             rewound: None,
             ahead_bytes: self.ahead_bytes,
@@ -168,7 +200,6 @@ impl ConsumerBuilder {
         };
         // `Start::Latest` means now, and not when the program first waits for records.
         (0..).take(count).for_each(|partition| consumer.ask(partition));
-        consumer.resolve_latest();
         Ok(consumer)
     }
 }
@@ -289,6 +320,7 @@ pub struct Consumer {
     rewound: Option<(u32, u64)>,
     /// The error that every call returns once the topic is deleted or denied, or the engine has stopped.
     ended: Option<Error>,
+    has_reported_end: bool,
     ahead_bytes: usize,
     /// Where to start reading a partition that is added to the topic, if at all.
     start_of_new: Option<Start>,
@@ -307,7 +339,25 @@ impl Consumer {
         Next(self)
     }
 
-    /// Moves the read position of a partition. Prefetched records are dropped.
+    /// Returns records that are ready, or `None` instead of waiting.
+    pub fn try_recv(&mut self) -> Option<Result<Records>> {
+        self.next().wait_for(Duration::ZERO)
+    }
+
+    /// Returns the offset from which the program gets a partition's next records. This is `None` if the partition is not
+    /// read, or its leader has not told where to begin yet.
+    pub fn position(&self, partition: u32) -> Option<u64> {
+        let mut ready = self.ready.iter().filter(|ready| ready.partition == partition);
+        let first = ready.find_map(|ready| Some(ready.outcome.as_ref().ok()?.from));
+        first.or_else(|| self.partitions.get(partition as usize)?.position.offset()).map(|offset| offset.0)
+    }
+
+    /// Asks a partition's leader for the oldest retained offset, and for the end of what consumers can read.
+    pub fn offsets(&self, partition: u32) -> Pending<Range<u64>> {
+        Pending::begun(offsets::of(Arc::clone(&self.env), Arc::clone(&self.topic), self.routes.id, partition))
+    }
+
+    /// Moves the read position of a partition. Prefetched records are dropped. For [`Start::Latest`] this blocks briefly.
     ///
     /// # Errors
     /// When there is no such partition.
@@ -331,13 +381,24 @@ impl Consumer {
 
     /// Ties [`Start::Latest`] to the present, so that no record is missed that is published after this returns.
     fn resolve_latest(&mut self) {
-        if !self.partitions.iter().any(PartitionReader::wants_latest) {
+        if !self.wants_latest() {
             return;
         }
         let since_ms = self.env.wall_ms();
         if self.env.may_block() {
             block_on_for(&mut poll_fn(|cx| self.poll_latest(cx)), END_LOOKUP_TIMEOUT);
         }
+        self.settle_latest(since_ms);
+    }
+
+    fn wants_latest(&self) -> bool {
+        (self.ended.is_none() && self.partitions.iter().any(PartitionReader::wants_latest))
+            || self.more.iter().any(Self::wants_latest)
+    }
+
+    /// Has the partitions whose ends are still unknown begin with the records that were published after `since_ms`.
+    fn settle_latest(&mut self, since_ms: i64) {
+        self.more.iter_mut().for_each(|other| other.settle_latest(since_ms));
         for partition in (0..).take(self.partitions.len()) {
             let reader = &mut self.partitions[partition as usize];
             if !reader.wants_latest() {
@@ -356,11 +417,8 @@ impl Consumer {
     /// Is ready once no partition waits for the end of its log.
     fn poll_latest(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.advance(cx, PartitionReader::wants_latest);
-        if self.ended.is_none() && self.partitions.iter().any(PartitionReader::wants_latest) {
-            Poll::Pending
-        } else {
-            Poll::Ready(())
-        }
+        self.more.iter_mut().for_each(|other| other.advance(cx, PartitionReader::wants_latest));
+        if self.wants_latest() { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Returns the position of each partition of a consumer that has not read yet.
@@ -442,7 +500,17 @@ impl Consumer {
         }
     }
 
+    /// Whether the program has got an error for each topic that nothing can follow.
+    pub(super) fn is_over(&self) -> bool {
+        self.has_reported_end && self.more.iter().all(Self::is_over)
+    }
+
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Records>> {
+        if self.is_over() {
+            self.advance(cx, |_| false);
+            return Poll::Ready(Err(self.ended.clone().expect("its end was reported")));
+        }
+        std::task::ready!(super::pacing::poll_pace(cx));
         self.is_first = !self.is_first || self.more.is_empty();
         let own = if self.is_first { self.poll_own(cx) } else { Poll::Pending };
         if own.is_ready() {
@@ -471,10 +539,17 @@ impl Consumer {
             self.ask(*partition);
         }
         self.watches.flush();
-        ready
-            .map(|ready| ready.outcome)
-            .or_else(|| self.ended.clone().map(Err))
-            .map_or(Poll::Pending, Poll::Ready)
+        match (ready, &self.ended) {
+            (Some(ready), _) => Poll::Ready(ready.outcome),
+            // The consumer's other topics go on, unless the engine has stopped.
+            (None, Some(end))
+                if !std::mem::replace(&mut self.has_reported_end, true)
+                    || end.kind() == ErrorKind::Stopped =>
+            {
+                Poll::Ready(Err(end.clone()))
+            }
+            (None, _) => Poll::Pending,
+        }
     }
 
     /// Takes in what has happened, and sends the requests of the partitions that `may_ask`.
@@ -635,7 +710,11 @@ impl Consumer {
                 "{}/{partition} has the offsets {start}..{end}; {at} is past its end, so reading goes on at {end}",
                 self.topic
             );
-            self.hand_over(partition, Err(Error::new(ErrorKind::Invalid, why)), None);
+            self.hand_over(
+                partition,
+                Err(Error::new(ErrorKind::Invalid, why).because(Reason::PastEnd)),
+                None,
+            );
         }
     }
 
@@ -675,12 +754,12 @@ fn is_damage(error: PartitionError) -> bool {
     )
 }
 
-/// Yields what [`Consumer::next`] does, and ends with the engine.
+/// Yields what [`Consumer::next`] does. It ends with the engine, and after an error that nothing can follow.
 impl Stream for Consumer {
     type Item = Result<Records>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.get_mut().poll(cx).map(until_stopped)
+        if self.is_over() { Poll::Ready(None) } else { self.get_mut().poll(cx).map(until_stopped) }
     }
 }
 
@@ -697,14 +776,14 @@ impl Next<'_> {
     /// - An election has lost records that were read. The partition is then read from where the logs differ.
     /// - Records are damaged: no replica has them, or their repair has taken 30 s. The error comes once. Their partition
     ///   is not read further until they are repaired or given up, or [`Consumer::seek`] moves its position.
-    /// - The topic was deleted, or the engine has stopped.
+    /// - The topic was deleted, or the engine has stopped. While other topics can be read, a deleted one's error comes once.
     pub fn wait(self) -> Result<Records> {
         wait_on(self)
     }
 
     /// Blocks this thread until there are records, or returns `None` after `time`.
     pub fn wait_for(mut self, time: Duration) -> Option<Result<Records>> {
-        block_on_for(&mut self, time)
+        wait_on_for(&mut self, time)
     }
 }
 

@@ -6,22 +6,26 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
+use super::attendance::Verdict;
 use super::membership::{AssignmentReconciler, AssignmentStep};
-use super::shared::{Leaving, Member, MergedCommits};
+use super::shared::{Member, MergedCommits};
 use crate::api::coordinator::{Coordinator, CoordinatorCall, CoordinatorFailure, REQUEST_TIMEOUT};
 use crate::api::handle_env::HandleEnv;
 use crate::client::ANSWER_GRACE;
-use crate::handle::{Error, ErrorKind, Result};
+use crate::handle::{Error, ErrorKind, Reason, Result};
 use crate::kafka::messages::consumer_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions};
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
-    OffsetFetchRequestGroup, OffsetFetchRequestTopics,
+    OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponse,
 };
 use crate::metadata::cluster_id::ClusterId;
 use crate::metadata::collect::Collect as _;
 
 /// Lower bound of the request timeout.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// A member hears of partitions that another has given up only through a heartbeat, and they stand until then. So it
+/// reports this often, or ten times in the group's interval if that is longer than Kafka's default.
+const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 /// The pause before offsets are fetched again that an open transaction may still change.
 const FETCH_RETRY: Duration = Duration::from_millis(50);
 /// The pause after the coordinator has refused the member.
@@ -45,10 +49,35 @@ pub(super) struct GroupMemberTask {
     due: Instant,
     /// The commits that are being tried, and whether an attempt may have succeeded.
     committing: Option<(MergedCommits, bool)>,
+    /// Whether the member has left because the program does not read.
+    is_absent: bool,
 }
 
 fn new_id(env: &HandleEnv) -> Result<String> {
     Ok(ClusterId(env.random()?).to_string())
+}
+
+/// Asks for committed offsets that no open transaction can change, under a member's id and epoch or as an outsider.
+pub(super) fn offset_fetch(
+    member: &Member,
+    asker: Option<(String, i32)>,
+    partitions: &[u32],
+) -> OffsetFetchRequest {
+    let partition_indexes = partitions.iter().map(|partition| partition.cast_signed()).collect();
+    let topic = OffsetFetchRequestTopics { name: member.topic.to_string(), partition_indexes };
+    let (member_id, member_epoch) = asker.map_or((None, -1), |(id, epoch)| (Some(id), epoch));
+    let group = OffsetFetchRequestGroup {
+        group_id: member.group.to_string(),
+        member_id,
+        member_epoch,
+        topics: Some(vec![topic]),
+    };
+    OffsetFetchRequest { groups: vec![group], require_stable: true, ..OffsetFetchRequest::default() }
+}
+
+pub(super) fn fetched_offset(answer: &OffsetFetchResponse, partition: u32) -> Option<u64> {
+    let mut returned = answer.groups.iter().flat_map(|group| &group.topics).flat_map(|of| &of.partitions);
+    u64::try_from(returned.find(|of| of.partition_index.cast_unsigned() == partition)?.committed_offset).ok()
 }
 
 impl GroupMemberTask {
@@ -63,6 +92,7 @@ impl GroupMemberTask {
             timeout: REQUEST_TIMEOUT,
             due: env.now(),
             committing: None,
+            is_absent: false,
         })
     }
 
@@ -70,25 +100,28 @@ impl GroupMemberTask {
     /// the engine stops.
     pub async fn run(mut self) {
         let mut images = self.env.images.clone();
-        let leaving = loop {
+        let until = loop {
             if self.env.has_stopped() {
                 return;
             }
             if let Err(deleted) = self.member.check_topic() {
                 // As a member it would keep the partitions of a new topic of that name from the others.
-                break self.end(&deleted);
+                break self.end(&deleted).unwrap_or(self.env.now());
             }
             self.commit().await;
             if self.committing.is_none()
-                && let Some(leaving) = self.hand_back()
+                && let Some(until) = self.hand_back()
             {
-                break Some(leaving);
+                break until;
             }
-            if self.due <= self.env.now() {
+            let next_check = self.check_attendance().await;
+            if self.is_absent {
+                self.due = self.env.now() + REFUSAL_PAUSE;
+            } else if self.due <= self.env.now() {
                 self.heartbeat_and_reconcile().await;
             }
             self.resolve_doubts().await;
-            let pause = self.due.since(self.env.now());
+            let pause = next_check.map_or(self.due, |at| at.min(self.due)).since(self.env.now());
             if self.committing.is_none() && !pause.is_zero() {
                 tokio::select! {
                     biased;
@@ -98,17 +131,46 @@ impl GroupMemberTask {
                 }
             }
         };
-        let left = self.leave(leaving.as_ref().map_or(self.env.now(), |leaving| leaving.until)).await;
-        // Nobody may be waiting.
-        leaving.into_iter().for_each(|leaving| _ = leaving.done.send(left.clone()));
+        let left = if self.is_absent { Ok(()) } else { self.leave(until).await };
+        self.member.left.set(left);
     }
 
-    /// Gives up what the program is done with, once no commit there is under way. Returns its request to leave.
-    fn hand_back(&mut self) -> Option<Leaving> {
+    /// Leaves the group while the program does not read. Returns when to look again.
+    async fn check_attendance(&mut self) -> Option<Instant> {
+        let now = self.env.now();
+        let (verdict, has_commits) = {
+            let mut state = self.member.lock();
+            (state.attendance.as_mut()?.check(now), state.commits.is_some() || self.committing.is_some())
+        };
+        if self.is_absent && verdict != Verdict::Stuck {
+            (self.is_absent, self.due) = (false, now);
+        }
+        match verdict {
+            Verdict::Wait(until) => return Some(until),
+            Verdict::Wake => {
+                self.member.program.wake();
+                return Some(now);
+            }
+            Verdict::Stuck if self.is_absent || has_commits => {}
+            Verdict::Stuck => {
+                highwater_base::warn!(
+                    group = &*self.member.group,
+                    "a member leaves its group, because the program has not read within `max_poll_interval`"
+                );
+                self.rejoin().await;
+                self.is_absent = true;
+            }
+        }
+        None
+    }
+
+    /// Gives up what the program is done with, once no commit there is under way. Returns until when to try to leave, if
+    /// the program has asked for that.
+    fn hand_back(&mut self) -> Option<Instant> {
         let mut state = self.member.lock();
-        if state.leaving.is_some() && state.commits.is_none() && !state.holdings.has_claims() {
+        if state.leaves_until.is_some() && state.commits.is_none() && !state.holdings.has_claims() {
             state.holdings.lose_all();
-            return state.leaving.take();
+            return state.leaves_until;
         }
         let mut waiting = state.commits.iter().flat_map(|commits| commits.offsets.keys());
         if waiting.all(|partition| state.holdings.holds(*partition)) && state.holdings.give_up_released() {
@@ -118,14 +180,14 @@ impl GroupMemberTask {
         None
     }
 
-    /// Fails all that the program waits for or will ask, and returns its request to leave.
-    fn end(&mut self, why: &Error) -> Option<Leaving> {
-        let leaving = self.member.tell(|state| {
+    /// Fails all that the program waits for or will ask. Returns until when to try to leave, if it has asked for that.
+    fn end(&mut self, why: &Error) -> Option<Instant> {
+        let until = self.member.tell(|state| {
             state.end.get_or_insert_with(|| why.clone());
-            state.leaving.take()
+            state.leaves_until
         });
         self.lose_holdings(why);
-        leaving
+        until
     }
 
     fn lose_holdings(&mut self, why: &Error) {
@@ -134,7 +196,8 @@ impl GroupMemberTask {
             state.commits.take()
         });
         self.end_commits(Err(why.clone()));
-        waiting.inspect(|commits| _ = commits.done.send_replace(Some(Err(why.clone()))));
+        self.committing = waiting.map(|commits| (commits, false));
+        self.end_commits(Err(why.clone()));
     }
 
     /// Tries at least once.
@@ -188,7 +251,9 @@ impl GroupMemberTask {
     /// its way could take effect after the partition is read again.
     async fn rejoin(&mut self) {
         let why = "another member has these partitions, and goes on after the last commit";
-        self.lose_holdings(&self.coordinator.error(ErrorKind::NotAvailable, why));
+        self.lose_holdings(
+            &self.coordinator.error(ErrorKind::NotAvailable, why).because(Reason::PartitionLost),
+        );
         self.membership = AssignmentReconciler::default();
         // Otherwise the old member's session expires.
         let _ = self.leave(self.env.now() + self.timeout).await;
@@ -254,7 +319,7 @@ impl GroupMemberTask {
     async fn heartbeat(&mut self) -> Result<(), CoordinatorFailure> {
         let answer = self.call(self.heartbeat_request()).await?;
         let pause = Duration::from_millis(answer.heartbeat_interval_ms.max(10).unsigned_abs().into());
-        self.due = self.env.now() + pause;
+        self.due = self.env.now() + pause.min(HEARTBEAT_EVERY.max(pause / 10));
         self.timeout = (2 * pause).clamp(TIMEOUT_MIN, REQUEST_TIMEOUT);
         let assigned = answer.assignment.map(|assignment| assignment.topic_partitions);
         let is_own = |of: &TopicPartitions| of.topic_id == self.member.topic_id;
@@ -277,23 +342,9 @@ impl GroupMemberTask {
 
     /// Returns the committed offset of each of these partitions. Fails while a transaction may still change one.
     async fn committed(&mut self, partitions: &[u32]) -> Result<Vec<(u32, Option<u64>)>, CoordinatorFailure> {
-        let partition_indexes = partitions.iter().map(|partition| partition.cast_signed()).collect();
-        let topic = OffsetFetchRequestTopics { name: self.member.topic.to_string(), partition_indexes };
-        let group = OffsetFetchRequestGroup {
-            group_id: self.member.group.to_string(),
-            member_id: Some(self.id.clone()),
-            member_epoch: self.membership.epoch,
-            topics: Some(vec![topic]),
-        };
-        let request =
-            OffsetFetchRequest { groups: vec![group], require_stable: true, ..OffsetFetchRequest::default() };
+        let request = offset_fetch(&self.member, Some((self.id.clone(), self.membership.epoch)), partitions);
         let answer = self.call(request).await?;
-        let returned = answer.groups.iter().flat_map(|group| &group.topics).flat_map(|of| &of.partitions);
-        let offset = |partition: &u32| {
-            let found = returned.clone().find(|of| of.partition_index.cast_unsigned() == *partition);
-            (*partition, found.and_then(|found| u64::try_from(found.committed_offset).ok()))
-        };
-        Ok(partitions.iter().map(offset).collect())
+        Ok(partitions.iter().map(|partition| (*partition, fetched_offset(&answer, *partition))).collect())
     }
 
     /// Tries the oldest commits once.
@@ -338,6 +389,9 @@ impl GroupMemberTask {
         let Some((commits, is_doubtful)) = self.committing.take() else { return };
         let is_unknown = |error: &Error| is_doubtful || error.kind() == ErrorKind::Stopped;
         let outcome = outcome.map_err(|error| if is_unknown(&error) { error.unknown() } else { error });
+        if let (Err(error), true) = (&outcome, self.env.stop.has_begun()) {
+            self.member.lock().failed_in_stop.get_or_insert_with(|| error.clone());
+        }
         commits.done.send_replace(Some(outcome));
     }
 }
@@ -346,5 +400,6 @@ impl GroupMemberTask {
 impl Drop for GroupMemberTask {
     fn drop(&mut self) {
         self.end(&Error::stopped());
+        self.member.left.set(Err(Error::stopped()));
     }
 }

@@ -1,26 +1,30 @@
 //! In-process consumer group members. They can share a group with Kafka clients.
 
+mod attendance;
 mod holdings;
 mod member;
 mod membership;
 mod shared;
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::Stream;
 
+use self::attendance::Attendance;
 pub(super) use self::holdings::Ending;
 use self::holdings::{Change, Consumed};
-use self::member::GroupMemberTask;
-use self::shared::Member;
+use self::member::{GroupMemberTask, fetched_offset, offset_fetch};
 pub(super) use self::shared::TransactionInput;
+use self::shared::{COMMIT_TIMEOUT, Member};
 use super::consumer::{Consumer, ConsumerBuilder, Origin, Start};
+use super::coordinator::Coordinator;
 use super::handle_env::HandleEnv;
 use super::record::{GroupTopic, Records};
-use crate::handle::{Error, ErrorKind, Pending, Result, block_on_for, until_stopped, wait_on};
+use crate::handle::{Error, ErrorKind, Pending, Reason, Result, until_stopped, wait_on, wait_on_for};
 
 /// A builder for joining a [`Group`].
 #[derive(Clone, Debug)]
@@ -30,12 +34,13 @@ pub struct GroupBuilder {
     group: String,
     topic: String,
     start: Start,
+    poll_interval_max: Option<Duration>,
 }
 
 impl GroupBuilder {
     pub(super) fn new(env: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
         let (group, topic) = (group.to_owned(), topic.to_owned());
-        Self { env: Arc::clone(env), group, topic, start: Start::Earliest }
+        Self { env: Arc::clone(env), group, topic, start: Start::Earliest, poll_interval_max: None }
     }
 
     /// Sets the start position for partitions without a committed offset. The default is [`Start::Earliest`].
@@ -47,6 +52,15 @@ impl GroupBuilder {
         self
     }
 
+    /// Has the member leave its group when the program has neither called nor awaited [`Group::next`] for `time`, like
+    /// Kafka's `max.poll.interval.ms`. Its next event is then [`GroupEvent::Lost`], and it joins again. The time is at
+    /// least 100 ms. By default there is no limit, so a program that is stuck keeps its partitions.
+    pub fn max_poll_interval(mut self, time: Duration) -> Self {
+        self.poll_interval_max =
+            Some(time.clamp(Duration::from_millis(100), Duration::from_secs(u32::MAX.into())));
+        self
+    }
+
     /// Joins the group. The new member's first event is [`GroupEvent::Assigned`].
     ///
     /// # Errors
@@ -54,13 +68,39 @@ impl GroupBuilder {
     pub fn join(self) -> Result<Group> {
         let builder = ConsumerBuilder::new(&self.env, &self.topic);
         let first_starts = match self.start {
-            Start::Latest => builder.clone().from(Start::Latest).open()?.positions(),
-            _ => Vec::new(),
+            Start::Latest => builder.open()?.positions(),
+            _ => builder.load_topics_blocking().map(|()| Vec::new())?,
         };
-        let consumer = builder.open_unassigned()?;
-        let member = Arc::new(Member::new(&self.env, &self.group, &consumer.topic, consumer.routes.id)?);
-        self.env.spawn(GroupMemberTask::new(&member)?.run());
-        Ok(Group { consumer, member, start: self.start, first_starts, has_pending_revocation: false })
+        self.join_loaded(first_starts)
+    }
+
+    /// Like [`Self::join`], without blocking.
+    pub fn join_async(self) -> Pending<Group> {
+        Pending::begun(async move {
+            let first_starts = match self.start {
+                Start::Latest => ConsumerBuilder::new(&self.env, &self.topic).open_async().await?.positions(),
+                _ => self.env.load_topic(&self.topic).await.map(|()| Vec::new())?,
+            };
+            self.join_loaded(first_starts)
+        })
+    }
+
+    fn join_loaded(self, first_starts: Vec<Origin>) -> Result<Group> {
+        let consumer = ConsumerBuilder::new(&self.env, &self.topic).open_unassigned()?;
+        let attendance = self.poll_interval_max.map(|time| Attendance::new(time, self.env.now()));
+        let member = Member::new(&self.env, &self.group, &consumer.topic, consumer.routes.id, attendance)?;
+        let member = Arc::new(member);
+        let task = GroupMemberTask::new(&member)?;
+        self.env.stop.register(&member)?;
+        self.env.spawn(task.run());
+        Ok(Group {
+            consumer,
+            member,
+            start: self.start,
+            first_starts,
+            has_pending_revocation: false,
+            is_over: false,
+        })
     }
 }
 
@@ -81,7 +121,7 @@ pub enum GroupEvent {
 }
 
 /// A member of a consumer group. The members share a topic's partitions; when a member stops, the others resume from
-/// its committed offsets. Dropping a member makes it leave the group.
+/// its committed offsets. Dropping a member makes it leave the group, and so does a stop of the engine.
 pub struct Group {
     consumer: Consumer,
     member: Arc<Member>,
@@ -90,6 +130,8 @@ pub struct Group {
     first_starts: Vec<Origin>,
     /// Whether the application was just handed a `Revoked` event. Its next call to `next` releases those partitions.
     has_pending_revocation: bool,
+    /// Whether the program has got an error that nothing can follow.
+    is_over: bool,
 }
 
 impl fmt::Debug for Group {
@@ -104,6 +146,11 @@ impl Group {
     pub fn next(&mut self) -> NextEvent<'_> {
         self.release();
         NextEvent(self)
+    }
+
+    /// Returns an event that is ready, or `None` instead of waiting. Like [`Self::next`], it releases revoked partitions.
+    pub fn try_recv(&mut self) -> Option<Result<GroupEvent>> {
+        self.next().wait_for(Duration::ZERO)
     }
 
     /// Marks these records and all earlier ones of their partition as processed, by committing the offset that follows
@@ -128,10 +175,54 @@ impl Group {
     /// When the member does not have the partition.
     pub fn seek(&mut self, partition: u32, to: Start) -> Result<()> {
         if !self.member.lock().holdings.seek(partition, to) {
-            let words = format!("this member does not have {}/{partition}", self.member.topic);
-            return Err(Error::new(ErrorKind::Invalid, words));
+            return Err(self.not_held(partition));
         }
         self.consumer.seek(partition, to)
+    }
+
+    /// Holds a partition's records back until [`Self::resume`], or until the partition is revoked or lost. Go on
+    /// calling [`Self::next`] meanwhile, so that the member takes part in rebalances.
+    ///
+    /// # Errors
+    /// When the member does not have the partition.
+    pub fn pause(&mut self, partition: u32) -> Result<()> {
+        if !self.member.lock().holdings.holds(partition) {
+            return Err(self.not_held(partition));
+        }
+        self.consumer.pause(partition);
+        Ok(())
+    }
+
+    /// Ends the pause of a partition.
+    pub fn resume(&mut self, partition: u32) {
+        self.consumer.resume(partition);
+    }
+
+    /// Like [`Consumer::position`].
+    pub fn position(&self, partition: u32) -> Option<u64> {
+        self.consumer.position(partition)
+    }
+
+    /// Like [`Consumer::offsets`], for any partition of the topic.
+    pub fn offsets(&self, partition: u32) -> Pending<Range<u64>> {
+        self.consumer.offsets(partition)
+    }
+
+    /// Asks the coordinator for the group's committed offset in any partition of the topic, for up to 30 s.
+    pub fn committed(&self, partition: u32) -> Pending<Option<u64>> {
+        let member = Arc::clone(&self.member);
+        Pending::begun(async move {
+            member.check_topic()?;
+            let (request, until) =
+                (offset_fetch(&member, None, &[partition]), member.env.now() + COMMIT_TIMEOUT);
+            let answer = Coordinator::of_group(&member.env, &member.group).ask(request, until).await?;
+            Ok(fetched_offset(&answer, partition))
+        })
+    }
+
+    fn not_held(&self, partition: u32) -> Error {
+        let words = format!("this member does not have {}/{partition}", self.member.topic);
+        Error::new(ErrorKind::Invalid, words).because(Reason::PartitionLost)
     }
 
     fn consumed(&self, records: &Records) -> Result<Consumed> {
@@ -182,6 +273,7 @@ impl Group {
                 }
             }
             let read = ready!(self.consumer.poll(cx));
+            self.is_over |= self.consumer.is_over();
             if let Some((partition, lost_from)) = self
                 .consumer
                 .rewound()
@@ -199,12 +291,17 @@ impl Group {
         }
     }
 
-    fn next_change(&self, cx: &Context<'_>) -> Result<Option<Change>> {
-        let mut state = self.member.lock();
-        if let Some(error) = state.end.clone().or_else(|| state.failure.take()) {
+    fn next_change(&mut self, cx: &Context<'_>) -> Result<Option<Change>> {
+        self.member.program.register(cx.waker());
+        let (env, mut state) = (&self.member.env, self.member.lock());
+        let end = state.end.clone().or_else(|| env.stop.has_begun().then(Error::stopped));
+        self.is_over |= end.is_some();
+        if let Some(error) = end.or_else(|| state.failure.take()) {
             return Err(error);
         }
-        state.waker = Some(cx.waker().clone());
+        if state.attendance.as_mut().is_some_and(|attendance| attendance.on_poll(env.now())) {
+            self.member.work.notify_one();
+        }
         let start =
             |partition: u32| self.first_starts.get(partition as usize).copied().unwrap_or(self.start.into());
         Ok(state.holdings.next_change(start))
@@ -214,6 +311,7 @@ impl Group {
         match change {
             Change::Assigned(partitions) => {
                 self.first_starts = Vec::new();
+                partitions.iter().for_each(|(partition, _)| self.consumer.resume(*partition));
                 partitions.iter().try_for_each(|(partition, from)| self.consumer.take(*partition, *from))?;
                 Ok(Some(GroupEvent::Assigned(
                     partitions.into_iter().map(|(partition, _)| partition).collect(),
@@ -240,12 +338,15 @@ impl Drop for Group {
     }
 }
 
-/// Yields what [`Group::next`] does, and ends with the engine.
+/// Yields what [`Group::next`] does. It ends with the engine, and after an error that nothing can follow.
 impl Stream for Group {
     type Item = Result<GroupEvent>;
 
     fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let group = self.get_mut();
+        if group.is_over {
+            return Poll::Ready(None);
+        }
         group.release();
         group.poll(cx).map(until_stopped)
     }
@@ -267,7 +368,7 @@ impl NextEvent<'_> {
 
     /// Blocks this thread until there is an event, or returns `None` after `time`.
     pub fn wait_for(mut self, time: Duration) -> Option<Result<GroupEvent>> {
-        block_on_for(&mut self, time)
+        wait_on_for(&mut self, time)
     }
 }
 

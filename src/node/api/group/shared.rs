@@ -4,19 +4,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Waker;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use futures_util::task::AtomicWaker;
 use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, watch};
 
+use super::attendance::Attendance;
 use super::holdings::{Consumed, Ending, Holdings, Unfit};
 use crate::api::handle_env::HandleEnv;
-use crate::handle::{Error, ErrorKind, Pending, Result};
+use crate::api::stop::{AcceptedWork, SharedOutcome};
+use crate::handle::{Error, ErrorKind, Pending, Reason, Result};
 
 /// How long a commit is repeated, and a request to leave.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Commits that go in one request, and have one outcome. Dropping them tells of the engine's stop.
@@ -27,11 +30,6 @@ pub(super) struct MergedCommits {
     pub done: watch::Sender<Option<Result<()>>>,
 }
 
-pub(super) struct Leaving {
-    pub until: Instant,
-    pub done: oneshot::Sender<Result<()>>,
-}
-
 pub(super) struct MemberState {
     pub holdings: Holdings,
     /// The id and the epoch in which the member has `holdings`.
@@ -39,13 +37,15 @@ pub(super) struct MemberState {
     pub epoch: i32,
     /// The commits that the task has not taken yet.
     pub commits: Option<MergedCommits>,
-    pub leaving: Option<Leaving>,
+    /// Until when the member tries to leave, once it is told to.
+    pub leaves_until: Option<Instant>,
+    /// The error of the first commit that has failed during a stop.
+    pub failed_in_stop: Option<Error>,
+    pub attendance: Option<Attendance>,
     /// A refusal of the coordinator that the program has not heard of.
     pub failure: Option<Error>,
     /// Why the member's task is over.
     pub end: Option<Error>,
-    /// Wakes the program.
-    pub waker: Option<Waker>,
 }
 
 pub(in crate::api) struct Member {
@@ -56,6 +56,9 @@ pub(in crate::api) struct Member {
     state: Mutex<MemberState>,
     /// Wakes the member's task.
     pub(super) work: Notify,
+    pub(super) program: AtomicWaker,
+    /// Is set when the member's task is over.
+    pub(super) left: SharedOutcome,
 }
 
 impl Member {
@@ -64,12 +67,24 @@ impl Member {
         group: &str,
         topic: &Arc<str>,
         topic_id: TopicId,
+        attendance: Option<Attendance>,
     ) -> Result<Self> {
-        let (id, epoch, commits, leaving, failure, end, waker) = Default::default();
+        let (id, epoch, commits, leaves_until, failed_in_stop, failure, end) = Default::default();
         let holdings = Holdings::new(env.random()?);
-        let state = Mutex::new(MemberState { holdings, id, epoch, commits, leaving, failure, end, waker });
+        let state = Mutex::new(MemberState {
+            holdings,
+            id,
+            epoch,
+            commits,
+            leaves_until,
+            failed_in_stop,
+            attendance,
+            failure,
+            end,
+        });
         let (env, topic) = (Arc::clone(env), Arc::clone(topic));
-        Ok(Self { env, group: group.into(), topic, topic_id, state, work: Notify::new() })
+        let (work, program, left) = Default::default();
+        Ok(Self { env, group: group.into(), topic, topic_id, state, work, program, left })
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, MemberState> {
@@ -78,10 +93,8 @@ impl Member {
 
     /// Makes a change that may give the program an event.
     pub(super) fn tell<T>(&self, change: impl FnOnce(&mut MemberState) -> T) -> T {
-        let mut state = self.lock();
-        let (outcome, waker) = (change(&mut state), state.waker.take());
-        drop(state);
-        waker.into_iter().for_each(Waker::wake);
+        let outcome = change(&mut self.lock());
+        self.program.wake();
         outcome
     }
 
@@ -105,7 +118,12 @@ impl Member {
                  `Group::next` returns again"
             ),
         };
-        Error::new(kind, format!("group {:?} cannot commit in {}/{partition}: {why}", self.group, self.topic))
+        let words = format!("group {:?} cannot commit in {}/{partition}: {why}", self.group, self.topic);
+        Error::new(kind, words).because(if unfit == Unfit::NotHeld {
+            Reason::PartitionLost
+        } else {
+            Reason::ReadAgain
+        })
     }
 
     /// Adds a commit to those that wait. Without `consumed`, any offset will do.
@@ -117,7 +135,7 @@ impl Member {
     ) -> Result<Pending<()>> {
         self.check_topic()?;
         let mut state = self.lock();
-        state.end.clone().map_or(Ok(()), Err)?;
+        state.end.clone().or_else(|| self.env.stop.has_begun().then(Error::stopped)).map_or(Ok(()), Err)?;
         let checked = match consumed {
             _ if !state.holdings.holds(partition) => Err(Unfit::NotHeld),
             Some(consumed) => state.holdings.check(partition, consumed),
@@ -143,16 +161,32 @@ impl Member {
 
     /// Has the member leave its group, once the commits under way have ended. Only the first call counts.
     pub(super) fn leave(&self) -> Pending<()> {
-        let (done, outcome) = Pending::channel(Error::stopped);
         let mut state = self.lock();
-        match &state.end {
-            None => _ = state.leaving.get_or_insert(Leaving { until: self.env.now() + LEAVE_TIMEOUT, done }),
-            Some(end) if end.kind() == ErrorKind::Stopped => {}
-            Some(_) => return Pending::ready(Ok(())),
+        if state.end.as_ref().is_some_and(|end| end.kind() != ErrorKind::Stopped) {
+            return Pending::ready(Ok(()));
         }
+        state.leaves_until.get_or_insert(self.env.now() + LEAVE_TIMEOUT);
         drop(state);
         self.work.notify_one();
-        outcome
+        Pending::new(self.left.get())
+    }
+}
+
+impl AcceptedWork for Member {
+    fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
+        let left = self.leave();
+        Box::pin(async move {
+            let left = left.await;
+            self.lock().failed_in_stop.clone().map_or(left, Err)
+        })
+    }
+
+    fn abandon(&self) -> String {
+        format!(
+            "a member of the group {:?} has not left, so its partitions wait for its session to expire, and its last \
+             commits may be lost",
+            self.group
+        )
     }
 }
 

@@ -23,18 +23,13 @@ use highwater_shards::time::Instant;
 use super::HostsShared;
 use crate::api::handle_env::HandleEnv;
 use crate::api::routes::LeaderRoutes;
+use crate::runtime::CoreMask;
 
 /// Runs `job` on a new thread, or here if there can be none.
-pub(super) fn spawn_or_run(job: impl FnOnce() + Send + 'static) {
+pub(super) fn spawn_or_run(cores: CoreMask, job: impl FnOnce() + Send + 'static) {
     let (sender, receiver) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
     // Without the thread, the job comes back from the channel.
-    let _ = std::thread::Builder::new().name("engine-snapshot".into()).spawn(move || {
-        // The thread inherits the core of a pinned shard, where it would delay calls.
-        if let Ok(cores) = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())) {
-            let _ = rustix::thread::sched_setaffinity(None, &cores);
-        }
-        receiver.iter().for_each(|job| job());
-    });
+    let _ = cores.spawn("engine-snapshot", move || receiver.iter().for_each(|job| job()));
     sender.send(Box::new(job)).unwrap_or_else(|refused| refused.0());
 }
 

@@ -19,11 +19,14 @@ use super::farewell::Farewell;
 use super::handle_env::HandleEnv;
 use super::routes::LeaderRoutes;
 use crate::metadata::image::Image;
+use crate::runtime::CoreMask;
 
 /// What the hosts of one node share.
 pub(super) struct HostsShared {
     /// Holds the temporary files of snapshots.
     folder: PathBuf,
+    /// Where the threads of snapshot jobs run.
+    helpers: CoreMask,
     /// Set once the node has booted, with the ports of its protocols.
     node: OnceLock<(Arc<HandleEnv>, Vec<u16>)>,
     mail: Vec<SegQueue<HostMail>>,
@@ -31,9 +34,9 @@ pub(super) struct HostsShared {
 }
 
 impl HostsShared {
-    pub fn new(folder: PathBuf, shards: usize) -> Arc<Self> {
+    pub fn new(folder: PathBuf, shards: usize, helpers: CoreMask) -> Arc<Self> {
         let mail = std::iter::repeat_with(SegQueue::new).take(shards).collect();
-        Arc::new(Self { folder, node: OnceLock::new(), mail, farewell: Arc::default() })
+        Arc::new(Self { folder, helpers, node: OnceLock::new(), mail, farewell: Arc::default() })
     }
 
     pub fn driver(self: &Arc<Self>, shard: ShardId) -> Box<dyn HostDriver> {
@@ -112,7 +115,7 @@ impl HostDriver for NodeDriver {
 
     fn spawn(&mut self, job: SnapshotJob) {
         let hosts = Arc::clone(&self.hosts);
-        jobs::spawn_or_run(move || jobs::run(&hosts, job));
+        jobs::spawn_or_run(self.hosts.helpers, move || jobs::run(&hosts, job));
     }
 
     fn mail_len(&self) -> usize {

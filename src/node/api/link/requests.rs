@@ -222,16 +222,12 @@ impl KafkaCalls {
             for (place, (index, reply)) in replies.into_iter().enumerate() {
                 let appended = returned.as_ref().map_err(|error| *error).and_then(|returned| {
                     let returned = part(returned, place, |returned| returned.index == wire(index))?;
-                    this.check(returned.error_code).map(|()| Appended {
+                    this.check_append(returned).map(|()| Appended {
                         base_offset: Offset::from_wire(returned.base_offset).unwrap_or_default(),
                         log_start: Offset::from_wire(returned.log_start_offset).unwrap_or_default(),
                         throttle,
                         log_append_ms: None,
                     })
-                });
-                // Kafka has one code for both, and the batches of this process are well formed.
-                let appended = appended.map_err(|error| {
-                    if error == PartitionError::InvalidBatch { PartitionError::KeyMissing } else { error }
                 });
                 this.explain(index, appended, |appended| reply(Answer::Appended(appended)));
             }
@@ -416,6 +412,19 @@ impl KafkaCalls {
                 Ok(Offset::from_wire(returned.low_watermark).unwrap_or_default())
             })));
         });
+    }
+
+    /// Kafka's codes each stand for several refusals. The batches of this process are well formed, and a process without a
+    /// node knows no mirrors, so it goes by the leader's words.
+    fn check_append(&self, returned: &PartitionProduceResponse) -> Result<(), PartitionError> {
+        use PartitionError as E;
+        self.check(returned.error_code).map_err(|error| match error {
+            E::InvalidBatch if returned.error_code == ErrorCode::InvalidRecord.wire() => E::KeyMissing,
+            E::InvalidBatch if returned.error_message.as_deref() == Some(&E::ReadOnly.to_string()) => {
+                E::ReadOnly
+            }
+            _ => error,
+        })
     }
 
     /// Kafka has one code for both `StorageFull` and `StorageFailed`. A read cannot fail for lack of space.

@@ -13,7 +13,7 @@ use highwater_base::task::spawn_blocking;
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::mail::{Op, Token};
 use highwater_shards::reactor::clock;
-use highwater_shards::reactor::outside::{Answers, Gate, Visitor, is_shard_thread};
+use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
 use highwater_shards::time::Instant;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
@@ -25,7 +25,7 @@ use crate::client::ConnectionSecurity;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::ApiKey;
 use crate::metadata::image::Incarnation;
-use crate::runtime::{Command, KafkaRoute, NodeClient, ask};
+use crate::runtime::{Command, CoreMask, KafkaRoute, NodeClient, ask};
 
 /// How long each step in opening a connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,16 +36,24 @@ pub(super) struct Process {
     commands: Option<mpsc::Sender<Command>>,
     incarnation: Option<Incarnation>,
     access: ConnectionSecurity,
+    /// Where the threads run.
+    cores: CoreMask,
     timers: OnceLock<TimerThread>,
     tasks: OnceLock<Option<TaskThread>>,
 }
 
 impl Process {
-    pub fn with_node(gates: Vec<Gate>, commands: mpsc::Sender<Command>, incarnation: Incarnation) -> Self {
+    pub fn with_node(
+        gates: Vec<Gate>,
+        commands: mpsc::Sender<Command>,
+        incarnation: Incarnation,
+        cores: CoreMask,
+    ) -> Self {
         Self {
             gates,
             commands: Some(commands),
             incarnation: Some(incarnation),
+            cores,
             ..Self::without_node(ConnectionSecurity::default())
         }
     }
@@ -56,24 +64,25 @@ impl Process {
             commands: None,
             incarnation: None,
             access,
+            cores: CoreMask::of_main_thread(),
             timers: OnceLock::new(),
             tasks: OnceLock::new(),
         }
     }
 
-    /// Starts both threads now. If a pinned shard started them, they would share its core. Returns whether tasks run.
+    /// Starts both threads now, so that no shard has to. Returns whether tasks run.
     pub fn start_threads(&self) -> bool {
         self.timers();
         self.tasks().is_some()
     }
 
     fn timers(&self) -> &TimerThread {
-        self.timers.get_or_init(TimerThread::start)
+        self.timers.get_or_init(|| TimerThread::start(self.cores))
     }
 
     fn tasks(&self) -> Option<&TaskThread> {
         let failed = |error: &_| highwater_base::error!(%error, "the engine cannot start a thread, so it reaches no other node");
-        self.tasks.get_or_init(|| TaskThread::start().inspect_err(failed).ok()).as_ref()
+        self.tasks.get_or_init(|| TaskThread::start(self.cores).inspect_err(failed).ok()).as_ref()
     }
 }
 
@@ -105,7 +114,7 @@ impl World for Process {
     }
 
     fn may_block(&self) -> bool {
-        !is_shard_thread()
+        highwater_base::handle::may_block()
     }
 
     fn incarnation(&self) -> Option<Incarnation> {
@@ -150,12 +159,14 @@ struct TaskThread {
 }
 
 impl TaskThread {
-    fn start() -> io::Result<Self> {
+    /// The threads `engine-dial` are started by tasks, so they inherit `cores`.
+    fn start(cores: CoreMask) -> io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().thread_name("engine-dial").thread_keep_alive(Duration::from_secs(1));
         let runtime = builder.build()?;
         let (handle, (end, ended)) = (runtime.handle().clone(), oneshot::channel());
-        std::thread::Builder::new().name("engine-client".into()).spawn(move || {
+        cores.spawn("engine-client", move || {
+            highwater_base::handle::forbid_blocking();
             // Nothing is ever sent.
             let _ = runtime.block_on(ended);
             runtime.shutdown_background();

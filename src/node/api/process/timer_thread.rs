@@ -12,6 +12,7 @@ use highwater_shards::reactor::clock;
 use highwater_shards::time::Instant;
 
 use crate::api::world::TimerJob;
+use crate::runtime::CoreMask;
 
 /// The thread ends when this is dropped.
 pub(super) struct TimerThread(Arc<Shared>);
@@ -32,11 +33,15 @@ struct Timers {
 }
 
 impl TimerThread {
-    pub fn start() -> Self {
+    pub fn start(cores: CoreMask) -> Self {
         let shared = Arc::new(Shared::default());
         let own = Arc::clone(&shared);
+        let run = move || {
+            highwater_base::handle::forbid_blocking();
+            own.run();
+        };
         // Without the thread nothing is tried again, but what works at once still works.
-        if let Err(error) = std::thread::Builder::new().name("engine-alarm".into()).spawn(move || own.run()) {
+        if let Err(error) = cores.spawn("engine-alarm", run) {
             highwater_base::error!(%error, "the engine cannot start a thread, so failed operations are not repeated");
         }
         Self(shared)

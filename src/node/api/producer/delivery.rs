@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crate::api::coalescing::WaiterInterest;
-use crate::handle::{Error, Result, block_on_for, wait_on};
+use crate::handle::{Error, Result, wait_on, wait_on_for};
 
 /// Where a record was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,7 +29,26 @@ pub(super) struct BatchTicket {
     /// The number of the last waiter, and one waker for each.
     waiting: Mutex<(u64, BTreeMap<u64, Waker>)>,
     pub interest: WaiterInterest,
+    hold: Arc<Hold>,
 }
+
+/// Ends the coalescing of all partitions of a producer, when somebody begins to wait for any of its records.
+#[derive(Debug, Default)]
+pub(super) struct Hold {
+    pub is_on: AtomicBool,
+    pub release: OnceLock<Waker>,
+}
+
+impl Hold {
+    fn on_wait(&self) {
+        if self.is_on.load(Ordering::SeqCst) && self.is_on.swap(false, Ordering::SeqCst) {
+            self.release.get().into_iter().for_each(Waker::wake_by_ref);
+        }
+    }
+}
+
+/// The wakers of records that have ended. They are the program's code, so they run only after the producer is unlocked.
+pub(super) type Woken = Vec<Waker>;
 
 #[derive(Debug)]
 enum Fate {
@@ -39,23 +59,23 @@ enum Fate {
 }
 
 impl BatchTicket {
-    pub fn new(partition: u32) -> Arc<Self> {
+    pub fn new(partition: u32, hold: &Arc<Hold>) -> Arc<Self> {
         let (fate, waiting, interest) = Default::default();
-        Arc::new(Self { partition, fate, waiting, interest })
+        Arc::new(Self { partition, fate, waiting, interest, hold: Arc::clone(hold) })
     }
 
-    pub fn end(&self, outcome: Result<u64>) {
-        self.settle(Fate::Ended(outcome));
+    pub fn end(&self, outcome: Result<u64>, woken: &mut Woken) {
+        self.settle(Fate::Ended(outcome), woken);
     }
 
-    pub fn split(&self, parts: Vec<(u32, Arc<Self>)>) {
-        self.settle(Fate::Split(parts));
+    pub fn split(&self, parts: Vec<(u32, Arc<Self>)>, woken: &mut Woken) {
+        self.settle(Fate::Split(parts), woken);
     }
 
-    fn settle(&self, fate: Fate) {
+    fn settle(&self, fate: Fate, woken: &mut Woken) {
         assert!(self.fate.set(fate).is_ok(), "a batch has one fate");
         let waiting = std::mem::take(&mut self.waiting().1);
-        waiting.into_values().for_each(Waker::wake);
+        woken.extend(waiting.into_values());
     }
 
     fn waiting(&self) -> MutexGuard<'_, (u64, BTreeMap<u64, Waker>)> {
@@ -80,8 +100,8 @@ impl Delivery {
 
     /// Returns the delivery of a record that no batch has taken.
     pub(super) fn refused(error: Error) -> Self {
-        let ticket = BatchTicket::new(0);
-        ticket.end(Err(error));
+        let ticket = BatchTicket::new(0, &Arc::default());
+        ticket.end(Err(error), &mut Woken::new());
         Self::new(&ticket, 0)
     }
 
@@ -111,7 +131,7 @@ impl Delivery {
 
     /// Blocks this thread until the record is acknowledged, or returns `None` after `time`.
     pub fn wait_for(&mut self, time: Duration) -> Option<Result<Placed>> {
-        block_on_for(self, time)
+        wait_on_for(self, time)
     }
 }
 
@@ -139,12 +159,14 @@ impl Future for Delivery {
                 return Poll::Ready(outcome);
             }
             this.ticket.interest.on_poll();
+            this.ticket.hold.on_wait();
+            let waker = cx.waker().clone();
             let mut waiting = this.ticket.waiting();
             // The batch may have ended before it could know of this waker.
             if this.ticket.fate.get().is_none() {
                 waiting.0 += 1;
                 let waiter = *this.waiter.get_or_insert(waiting.0);
-                let _earlier = waiting.1.insert(waiter, cx.waker().clone());
+                let _earlier = waiting.1.insert(waiter, waker);
                 drop(waiting);
                 return Poll::Pending;
             }
@@ -158,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_waiter_has_one_waker_until_it_is_dropped() {
-        let ticket = BatchTicket::new(0);
+        let ticket = BatchTicket::new(0, &Arc::default());
         let mut deliveries = [0, 1].map(|index| Delivery::new(&ticket, index));
         for _ in 0..10 {
             deliveries.iter_mut().for_each(|delivery| assert!(delivery.wait_for(Duration::ZERO).is_none()));

@@ -1,17 +1,22 @@
 //! Publishes records from any thread.
 
+mod deliveries;
 mod delivery;
+mod failures;
+mod line;
 mod send_queue;
 mod sender;
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 #[cfg(feature = "compression")]
 use highwater_shards::batch::Compression;
 use highwater_shards::mail::Acks;
 
+pub use deliveries::Deliveries;
 pub use delivery::{Delivery, Placed};
 
 use super::handle_env::HandleEnv;
@@ -51,15 +56,18 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how many bytes may be queued or in flight. The default is 32 MiB.
+    /// Sets how many bytes may be queued or in flight. The default is 32 MiB. One record may exceed that.
+    ///
+    /// A quarter is kept in equal shares for the partitions, so that those without a leader cannot take all the room.
+    /// That holds for records which are smaller than this quarter.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {
         self.buffer_bytes = bytes;
         self
     }
 
     /// Lets each batch wait up to `time` (at most an hour) for more records, which trades latency for throughput. The
-    /// wait ends early when the batch or the buffer is full, on [`Producer::flush`], and when the producer is dropped.
-    /// Flush before you stop the engine, or the records that are still waiting will fail.
+    /// wait ends early when the batch or the buffer is full, on [`Producer::flush`], when the producer is dropped,
+    /// and when the engine stops.
     ///
     /// The default is zero: the records that arrive while five batches are in flight form the next one.
     pub fn linger(mut self, time: Duration) -> Self {
@@ -88,28 +96,49 @@ impl ProducerBuilder {
         self
     }
 
-    /// Opens the producer. This does not block: records wait in the buffer until the producer has its id.
+    /// Opens the producer. Records wait in the buffer until the producer has its id, so only a `Remote` blocks here.
     ///
     /// # Errors
     /// When there is no such topic, or the engine has stopped.
     pub fn open(self) -> Result<Producer> {
         self.env.load_topic_blocking(&self.topic)?;
+        self.open_loaded()
+    }
+
+    /// Like [`Self::open`], without blocking.
+    pub fn open_async(self) -> Pending<Producer> {
+        Pending::begun(async move {
+            self.env.load_topic(&self.topic).await?;
+            self.open_loaded()
+        })
+    }
+
+    fn open_loaded(self) -> Result<Producer> {
         let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
         if self.env.has_stopped() {
             return Err(Error::stopped());
         }
         super::service::check_ordinary(topic)?;
-        let sender = Sender::open(self.env, topic, self.acks, self.buffer_bytes, self.options);
-        Ok(Producer(Arc::new(ProducerHandle(sender))))
+        let sender = Sender::open(self.env, topic, self.acks, self.buffer_bytes, self.options)?;
+        Ok(Producer(Arc::new(ProducerHandle(sender)), Arc::default()))
     }
 }
 
 /// Publishes records to one topic. Clones share one buffer, and may be used by any thread.
 ///
-/// Records that were enqueued are delivered even if the producer is dropped, as long as the engine runs.
-#[derive(Clone)]
-pub struct Producer(Arc<ProducerHandle>);
+/// Records that were enqueued are delivered even if the producer is dropped, and a stop of the engine waits for them.
+pub struct Producer(
+    Arc<ProducerHandle>,
+    /// The number of failed records that this clone's flushes need not report.
+    Arc<AtomicU64>,
+);
+
+impl Clone for Producer {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0), Arc::new(self.0.0.reported.load(Ordering::Relaxed).into()))
+    }
+}
 
 impl fmt::Debug for Producer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -123,7 +152,7 @@ pub struct Full<'a>(pub Record<'a>);
 
 impl Producer {
     /// Publishes a record. The result is the record's partition and offset, available once the record is acknowledged.
-    /// If the buffer is full, the record first waits for room, behind those of earlier calls.
+    /// If the buffer is full, the record first waits for room, behind earlier ones of its partition.
     pub fn publish(&self, record: Record<'_>) -> Pending<Placed> {
         match self.0.0.push(&record) {
             Ok(delivery) => Pending::new(delivery),
@@ -139,8 +168,8 @@ impl Producer {
         }
     }
 
-    /// Enqueues a record if the buffer has room, and no earlier one waits for it. Allocates nothing for a record without
-    /// headers.
+    /// Enqueues a record if the buffer has room, and no earlier one waits for it. This allocates for each new batch, but not
+    /// for each record.
     ///
     /// # Errors
     /// When the buffer is full. [`Full`] gives the record back.
@@ -148,16 +177,18 @@ impl Producer {
         self.0.0.try_push(&record).ok_or(Full(record))
     }
 
-    /// Waits until the records of all earlier calls are acknowledged. Fails if any record failed since the last flush.
+    /// Waits until the records of all earlier calls are acknowledged, whichever clone has made them. Fails if any
+    /// record has failed since the last flush of this clone, so no clone takes an error away from another. A new clone
+    /// does not hear of failures that a flush has reported before.
     pub fn flush(&self) -> Pending<()> {
-        let (sender, place) = (Arc::clone(&self.0.0), self.0.0.flush());
+        let (sender, reported, place) = (Arc::clone(&self.0.0), Arc::clone(&self.1), self.0.0.flush());
         Pending::new(async move {
-            // Another clone's flush may take the error of these first.
+            // Another flush of this clone may take the error of these first.
             let mut seen = None;
             for delivery in place.turn().await? {
                 seen = seen.or(delivery.await.err());
             }
-            sender.take_error().or(seen).map_or(Ok(()), Err)
+            sender.report_failure(&reported).or(seen).map_or(Ok(()), Err)
         })
     }
 }

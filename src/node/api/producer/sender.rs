@@ -1,16 +1,18 @@
-//! What the clones of a producer share: its buffer, the line of calls that wait for room, and a queue for each partition.
+//! What the clones of a producer share: its buffer, the calls that wait for room, and a queue for each partition.
 //!
 //! One lock guards all of it. A shard needs that lock to report the result of an append, but must never block. So it
 //! puts the result in an inbox, and empties that only if `try_lock` succeeds. Otherwise the lock's holder does: every
-//! thread looks at the inbox after unlocking.
+//! thread looks at the inbox after unlocking. The program's wakers run only then too, since they may publish.
 
 #![expect(clippy::disallowed_types, reason = "driver: publishing threads share the batches")]
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, Weak};
+use std::task::Waker;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use highwater_services::keys::of_key;
 use highwater_shards::batch::Compression;
 use highwater_shards::ids::PartitionIndex;
@@ -18,12 +20,16 @@ use highwater_shards::mail::{Acks, Answer, Op, PartitionError, Token};
 use highwater_shards::time::Instant;
 use tokio::sync::{oneshot, watch};
 
-use super::delivery::Delivery;
+use super::delivery::{Delivery, Hold, Woken};
+use super::failures::Failures;
+use super::line::{Fill, Lines, Spot};
 use super::send_queue::{PartitionSendQueue, SendOptions, too_large};
+use crate::api::coalescing;
 use crate::api::handle_env::{HandleEnv, ProducerIdAndEpoch};
 use crate::api::inbox::{InboxOwner, ResponseInbox};
 use crate::api::record::{OwnedRecord, Record};
 use crate::api::routes::LeaderRoutes;
+use crate::api::stop::AcceptedWork;
 use crate::api::timer::Timer;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::image::{Image, Topic};
@@ -46,6 +52,9 @@ pub(super) struct Sender {
     acks: Acks,
     buffer_bytes: usize,
     options: SendOptions,
+    hold: Arc<Hold>,
+    /// A copy of `Failures::reported`, so that cloning takes no lock.
+    pub reported: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -59,10 +68,18 @@ struct State {
     limit: usize,
     /// Size of all records that are not acknowledged yet.
     used_bytes: usize,
-    /// The calls that wait for room, by their places.
-    line: BTreeMap<u64, Waiter>,
-    last_place: u64,
+    /// The records that wait for room, and the flushes that wait for earlier ones of those.
+    lines: Lines<WaitingRecord>,
+    flushes: BTreeMap<u64, oneshot::Sender<Vec<Delivery>>>,
+    last_call: u64,
     line_timer: Option<Timer>,
+    /// Whether anything has changed that may give a waiting call its turn.
+    may_admit: bool,
+    /// A `Remote` has asked for the topic's partitions after the calls up to this number, and may be asking again.
+    looked_up: u64,
+    is_looking_up: bool,
+    /// The partitions that are coalescing.
+    held: Vec<usize>,
     /// The longest time for which a quota has held a partition back.
     throttled: Duration,
     /// The partition that receives records without a key. It advances with each new batch.
@@ -72,37 +89,65 @@ struct State {
     awaits_identity: bool,
     /// The error with which every record fails once the engine has stopped or the topic is deleted.
     ended: Option<Error>,
-    /// The error of the first record that no batch has taken, since the last flush.
-    refused: Option<Error>,
+    failures: Failures,
+    after_unlock: AfterUnlock,
     /// Keeps a dropped producer alive until its records are acknowledged.
     orphan: Option<Arc<Sender>>,
 }
 
-enum Waiter {
-    /// With the time of its call, and `State::throttled` then.
-    Record(OwnedRecord, Instant, Duration, oneshot::Sender<Delivery>),
-    Flush(oneshot::Sender<Vec<Delivery>>),
+struct WaitingRecord {
+    record: OwnedRecord,
+    /// The time of its call, and `State::throttled` then.
+    called: Instant,
+    throttled: Duration,
+    /// Its part of `State::used_bytes`, if it has room and waits only for a `Remote` to hear of its partition.
+    reserved_bytes: usize,
+    done: oneshot::Sender<Delivery>,
 }
 
-/// A call's place in the line. Dropping it cancels the call, unless that has had its turn.
+/// All that runs wakers.
+#[derive(Default)]
+struct AfterUnlock {
+    woken: Woken,
+    records: Vec<(oneshot::Sender<Delivery>, Delivery)>,
+    flushes: Vec<(oneshot::Sender<Vec<Delivery>>, Vec<Delivery>)>,
+}
+
+impl AfterUnlock {
+    fn is_empty(&self) -> bool {
+        self.woken.is_empty() && self.records.is_empty() && self.flushes.is_empty()
+    }
+
+    fn run(self) {
+        self.woken.into_iter().for_each(Waker::wake);
+        // Nobody may be waiting for a turn any more.
+        self.records.into_iter().for_each(|(done, delivery)| _ = done.send(delivery));
+        self.flushes.into_iter().for_each(|(done, deliveries)| _ = done.send(deliveries));
+    }
+}
+
+/// A call that waits. Dropping it cancels the call, if that has a `spot` and has not had its turn.
 pub(super) struct Place<T> {
     sender: Arc<Sender>,
-    place: Option<u64>,
+    spot: Option<Spot>,
     turn: oneshot::Receiver<T>,
 }
 
 impl<T> Place<T> {
     pub async fn turn(mut self) -> Result<T> {
         let outcome = (&mut self.turn).await.map_err(|_| Error::stopped());
-        self.place = None;
+        self.spot = None;
         outcome
     }
 }
 
 impl<T> Drop for Place<T> {
     fn drop(&mut self) {
-        if let Some(place) = self.place {
-            self.sender.with(|state| state.line.remove(&place));
+        if let Some(spot) = self.spot {
+            self.sender.with(|state| {
+                state.may_admit = true;
+                (state.lines.remove(spot), state.flushes.remove(&spot.0))
+            });
         }
     }
 }
@@ -114,7 +159,7 @@ impl Sender {
         acks: Acks,
         buffer_bytes: usize,
         options: SendOptions,
-    ) -> Arc<Self> {
+    ) -> Result<Arc<Self>> {
         let sender = Arc::new_cyclic(|this: &Weak<Self>| {
             let inbox = ResponseInbox::new(this.clone() as Weak<dyn InboxOwner>);
             let (routes, name) =
@@ -128,9 +173,15 @@ impl Sender {
                 acks,
                 buffer_bytes,
                 options,
+                hold: Arc::default(),
+                reported: AtomicU64::new(0),
                 state: Mutex::default(),
             }
         });
+        sender.env.stop.register(&sender)?;
+        let this = Arc::downgrade(&sender);
+        let release = move || this.upgrade().map_or((), |this| this.with(|state| this.end_holds(state)));
+        sender.hold.release.get_or_init(|| coalescing::waker(release));
         sender.with(|state| {
             sender.apply_topic(state, topic, &sender.env.image());
             state.images.insert(sender.env.images.clone()).mark_changed();
@@ -138,43 +189,58 @@ impl Sender {
                 sender.request_identity(state);
             }
         });
-        sender
+        Ok(sender)
     }
 
     /// Enqueues a record, unless it would have to wait for room.
     pub fn try_push(&self, record: &Record<'_>) -> Option<Delivery> {
-        self.with(|state| self.push_if_room(state, record))
+        self.with(|state| {
+            let now = self.env.now();
+            let index = self.partition_of(state, record, now);
+            self.push_if_room(state, index, record, now)
+        })
     }
 
-    /// Enqueues a record, or gives it a place in the line.
+    /// Enqueues a record, or gives it a place in its partition's line.
     pub fn push(self: &Arc<Self>, record: &Record<'_>) -> Result<Delivery, Place<Delivery>> {
-        // A `Remote` may not have heard of a new partition yet. If the lookup fails, so does the record.
-        if self.env.remote.is_some()
-            && record.partition.is_some_and(|index| index as usize >= self.env.partitions(&self.topic))
-        {
-            let _ = self.env.load_topic_blocking(&self.topic);
-        }
         self.with(|state| {
-            self.push_if_room(state, record).ok_or_else(|| {
-                let (now, throttled) = (self.env.now(), state.throttled);
-                self.line_up(state, |done| Waiter::Record(record.clone().into_owned(), now, throttled, done))
-            })
+            let called = self.env.now();
+            let index = self.partition_of(state, record, called);
+            // A `Remote` may not have heard of a new partition yet.
+            let is_unknown = self.env.remote.is_some() && index as usize >= state.queues.len();
+            if (!is_unknown || state.failures.is_stopping())
+                && let Some(delivery) = self.push_if_room(state, index, record, called)
+            {
+                return Ok(delivery);
+            }
+            let has_room = is_unknown && state.used_bytes + record.bytes() <= self.buffer_bytes;
+            let reserved_bytes = if has_room { record.bytes() } else { 0 };
+            state.used_bytes += reserved_bytes;
+            state.last_call += 1;
+            state.may_admit |= !state.lines.has(index);
+            let ((done, turn), spot) = (oneshot::channel(), (state.last_call, index));
+            let (record, throttled) = (record.clone().into_owned(), state.throttled);
+            state.lines.push(spot, WaitingRecord { record, called, throttled, reserved_bytes, done });
+            Err(Place { sender: Arc::clone(self), spot: (!has_room).then_some(spot), turn })
         })
     }
 
     /// Sends all batches now. The turn yields deliveries that end when all earlier calls have.
     pub fn flush(self: &Arc<Self>) -> Place<Vec<Delivery>> {
-        self.with(|state| self.line_up(state, Waiter::Flush))
+        let (done, turn) = oneshot::channel();
+        self.with(|state| {
+            (state.last_call, state.may_admit) = (state.last_call + 1, true);
+            state.flushes.insert(state.last_call, done);
+            self.send_all(state);
+            Place { sender: Arc::clone(self), spot: Some((state.last_call, 0)), turn }
+        })
     }
 
-    /// Returns the error of a record that has failed since the last call.
-    pub fn take_error(&self) -> Option<Error> {
+    /// Returns the error of a record that has failed since the last call with this `seen`.
+    pub fn report_failure(&self, seen: &AtomicU64) -> Option<Error> {
         self.with(|state| {
-            state
-                .queues
-                .iter_mut()
-                .map(|(queue, _)| queue.take_error())
-                .fold(state.refused.take(), Option::or)
+            self.reported.store(state.failures.count, Ordering::Relaxed);
+            state.failures.report(seen.swap(state.failures.count, Ordering::Relaxed))
         })
     }
 
@@ -184,17 +250,6 @@ impl Sender {
             state.orphan = Some(Arc::clone(self));
             self.send_all(state);
         });
-    }
-
-    fn line_up<T>(
-        self: &Arc<Self>,
-        state: &mut State,
-        waiter: impl FnOnce(oneshot::Sender<T>) -> Waiter,
-    ) -> Place<T> {
-        let (done, turn) = oneshot::channel();
-        state.last_place += 1;
-        state.line.insert(state.last_place, waiter(done));
-        Place { sender: Arc::clone(self), place: Some(state.last_place), turn }
     }
 
     /// Runs `work` under the lock, and then handles the answers that have come meanwhile.
@@ -209,69 +264,119 @@ impl Sender {
 
     /// Lets in who has room now, and unlocks. Returns whether the caller has to look at the inbox.
     fn release(&self, mut state: MutexGuard<'_, State>) -> bool {
-        if !state.line.is_empty() {
+        while std::mem::take(&mut state.may_admit) {
             self.admit(&mut state);
         }
-        let is_done = state.used_bytes == 0 && state.line.is_empty();
+        let is_done = state.used_bytes == 0 && state.lines.is_empty();
         let (_orphan, is_over) = (state.orphan.take_if(|_| is_done), state.ended.is_some());
+        let after_unlock = (!state.after_unlock.is_empty()).then(|| std::mem::take(&mut state.after_unlock));
         drop(state);
+        after_unlock.into_iter().for_each(AfterUnlock::run);
         fence(Ordering::SeqCst);
         !self.inbox.is_empty() || (self.inbox.has_ended() && !is_over)
     }
 
-    fn has_room(&self, state: &State, len: usize) -> bool {
-        state.used_bytes == 0 || state.used_bytes + len <= self.buffer_bytes
+    /// A record that is certain to fail needs no room.
+    fn has_room(&self, state: &State, index: u32, len: usize) -> bool {
+        let fill = Fill {
+            buffer_bytes: self.buffer_bytes,
+            used_bytes: state.used_bytes,
+            partitions: state.queues.len(),
+        };
+        let queue = state.queues.get(index as usize).filter(|_| state.ended.is_none());
+        queue.is_none_or(|(queue, _)| fill.has_room(queue.buffered_bytes(), len))
     }
 
-    fn push_if_room(&self, state: &mut State, record: &Record<'_>) -> Option<Delivery> {
-        if state.line.is_empty() && !self.has_room(state, record.bytes()) {
+    fn push_if_room(
+        &self,
+        state: &mut State,
+        index: u32,
+        record: &Record<'_>,
+        now: Instant,
+    ) -> Option<Delivery> {
+        if state.failures.is_stopping() {
+            state.failures.add_late_call();
+            return Some(Delivery::refused(Error::stopped()));
+        }
+        let is_first = !state.lines.has(index);
+        if is_first && !self.has_room(state, index, record.bytes()) {
             self.send_all(state);
         }
-        (state.line.is_empty() && self.has_room(state, record.bytes()))
-            .then(|| self.take(state, record, self.env.now()))
+        (is_first && self.has_room(state, index, record.bytes()))
+            .then(|| self.take(state, index, record, now))
     }
 
-    /// Gives the waiting calls their turns, in order.
+    /// Gives the waiting calls their turns, the oldest first.
     fn admit(&self, state: &mut State) {
-        let (now, last) = (self.env.now(), state.line.keys().next().copied());
-        // Nobody may be waiting for a turn: its place is dropped right after this.
-        while let Some((place, waiter)) = state.line.pop_first() {
-            match waiter {
-                Waiter::Flush(done) => {
-                    self.send_all(state);
-                    let _ = done.send(state.queues.iter().flat_map(|(queue, _)| queue.last()).collect());
+        let (mut after, mut has_moved) = (0, false);
+        while let Some((spot @ (number, index), waiting)) = state.lines.head_after(after) {
+            after = number;
+            let (now, len) = (self.env.now(), waiting.record.borrow().bytes());
+            let since = waiting.called + (state.throttled - waiting.throttled);
+            let deadline = since + self.options.linger + self.options.timeout;
+            let needs_lookup =
+                index as usize >= state.queues.len() && number > state.looked_up && state.ended.is_none();
+            if now < deadline && (needs_lookup || !self.has_room(state, index, len)) {
+                if needs_lookup {
+                    self.look_up_partitions(state);
                 }
-                Waiter::Record(record, called, throttled, done) => {
-                    let since = called + (state.throttled - throttled);
-                    let deadline = since + self.options.linger + self.options.timeout;
-                    if deadline <= now {
-                        let why = format!(
-                            "the producer's timeout is over, and its buffer for `{}` is still full",
-                            self.topic
-                        );
-                        let _ = done.send(refuse(state, Error::new(ErrorKind::TimedOut, why)));
-                    } else if self.has_room(state, record.borrow().bytes()) {
-                        let _ = done.send(self.take(state, &record.borrow(), since.min(now)));
-                    } else {
-                        state.line.insert(place, Waiter::Record(record, called, throttled, done));
-                        if last != Some(place) {
-                            self.send_all(state);
-                        }
-                        return self.arm(&mut state.line_timer, deadline, |_, state| state.line_timer = None);
-                    }
-                }
+                self.arm(&mut state.line_timer, deadline, |_, state| {
+                    (state.line_timer, state.may_admit) = (None, true)
+                });
+                continue;
             }
+            let WaitingRecord { record, reserved_bytes, done, .. } =
+                state.lines.remove(spot).expect("it is first");
+            state.used_bytes -= reserved_bytes;
+            let delivery = if now < deadline {
+                self.take(state, index, &record.borrow(), since.min(now))
+            } else {
+                let why = if needs_lookup { "no node has described" } else { "its buffer is still full for" };
+                let words = format!("the producer's timeout is over, and {why} {}/{index}", self.topic);
+                refuse(state, Error::new(ErrorKind::TimedOut, words))
+            };
+            state.after_unlock.records.push((done, delivery));
+            has_moved = true;
+        }
+        // What lingers holds the room that others wait for.
+        if has_moved && !state.lines.is_empty() {
+            self.send_all(state);
+        }
+        let oldest = state.lines.head_after(0).map_or(u64::MAX, |((number, _), _)| number);
+        while let Some(flush) = state.flushes.first_entry().filter(|flush| *flush.key() < oldest) {
+            let done = flush.remove();
+            self.send_all(state);
+            let deliveries = state.queues.iter().flat_map(|(queue, _)| queue.last()).collect();
+            state.after_unlock.flushes.push((done, deliveries));
         }
     }
 
-    fn take(&self, state: &mut State, record: &Record<'_>, called: Instant) -> Delivery {
+    /// If the lookup fails, so do the records that wait for it.
+    fn look_up_partitions(&self, state: &mut State) {
+        if std::mem::replace(&mut state.is_looking_up, true) {
+            return;
+        }
+        let (this, last_call) = (self.this.upgrade().expect("the caller holds it"), state.last_call);
+        self.env.spawn(async move {
+            let _ = this.env.load_topic(&this.topic).await;
+            this.with(|state| {
+                this.refresh(state);
+                (state.looked_up, state.is_looking_up, state.may_admit) = (last_call, false, true);
+            });
+        });
+    }
+
+    fn partition_of(&self, state: &mut State, record: &Record<'_>, now: Instant) -> u32 {
         self.refresh(state);
-        let count = state.queues.len();
-        let index = match (record.partition, record.key) {
-            (Some(partition), _) => partition as usize,
-            (None, Some(key)) => of_key(key, u32::try_from(count).unwrap_or(u32::MAX)) as usize,
-            (None, None) => self.next_turn(state, called),
-        };
+        match (record.partition, record.key) {
+            (Some(partition), _) => partition,
+            (None, Some(key)) => of_key(key, u32::try_from(state.queues.len()).unwrap_or(u32::MAX)),
+            (None, None) => self.next_turn(state, record.bytes(), now) as u32,
+        }
+    }
+
+    fn take(&self, state: &mut State, index: u32, record: &Record<'_>, called: Instant) -> Delivery {
+        let (index, count) = (index as usize, state.queues.len());
         if let Some(error) = state.ended.clone() {
             return refuse(state, error);
         } else if index >= count {
@@ -293,12 +398,15 @@ impl Sender {
     }
 
     /// Returns the partition for a record without a key. It passes over those that do not get on (KIP-794).
-    fn next_turn(&self, state: &mut State, now: Instant) -> usize {
+    fn next_turn(&self, state: &mut State, len: usize, now: Instant) -> usize {
         let count = state.queues.len();
-        let mut candidates = (0..count.min(CANDIDATES_MAX)).map(|step| (state.turn + step) % count);
-        state.turn = candidates
-            .find(|index| !state.queues[*index].0.is_stalled(now))
-            .unwrap_or((state.turn + 1) % count);
+        let candidates = (0..count.min(CANDIDATES_MAX)).map(|step| (state.turn + step) % count);
+        let mut sound = candidates.filter(|index| !state.queues[*index].0.is_stalled(now));
+        let is_free =
+            |index: &usize| !state.lines.has(*index as u32) && self.has_room(state, *index as u32, len);
+        // Where all are full, the records that wait are spread over the lines.
+        let index = sound.clone().find(is_free).or_else(|| sound.clone().nth(1)).or_else(|| sound.next());
+        state.turn = index.unwrap_or((state.turn + 1) % count);
         state.turn
     }
 
@@ -322,7 +430,7 @@ impl Sender {
     fn apply_topic(&self, state: &mut State, topic: &Topic, image: &Image) {
         state.limit = self.env.batch_bytes_max(topic, image);
         for index in (0..).take(topic.partitions.len()).skip(state.queues.len()) {
-            let mut queue = PartitionSendQueue::new(&self.topic, index, self.options);
+            let mut queue = PartitionSendQueue::new(&self.topic, index, self.options, &self.hold);
             state.identity.into_iter().for_each(|identity| queue.on_identity(identity));
             state.queues.push((queue, None));
         }
@@ -341,20 +449,28 @@ impl Sender {
         }
     }
 
+    fn end_holds(&self, state: &mut State) {
+        while let Some(index) = state.held.pop() {
+            state.queues[index].0.end_hold();
+            self.work(state, index);
+        }
+    }
+
     /// Sends what a partition has ready, and sets its timer.
     fn work(&self, state: &mut State, index: usize) {
         let now = self.env.now();
         let queue = &mut state.queues[index].0;
-        let this = self.this.clone();
-        let release = move || this.upgrade().map_or((), |this| this.with(|state| this.work(state, index)));
-        if !queue.holds(now, release)
-            && !queue.is_idle()
+        let was_held = state.held.iter().position(|held| *held == index);
+        was_held.into_iter().for_each(|at| _ = state.held.swap_remove(at));
+        if queue.holds(now) {
+            state.held.push(index);
+        } else if !queue.is_idle()
             && let Err(error) = self.send(queue, index as u32, now)
         {
             self.end(state, &error);
         }
+        state.take_ended(index);
         let (queue, timer) = &mut state.queues[index];
-        state.used_bytes -= queue.take_freed_bytes();
         state.throttled = state.throttled.max(queue.throttled);
         if let Some(at) = queue.poll_timeout(now) {
             self.arm(timer, at, move |this, state| this.on_timer(state, index));
@@ -443,17 +559,56 @@ impl Sender {
 
     fn end(&self, state: &mut State, error: &Error) {
         state.ended.get_or_insert_with(|| error.clone());
-        for (queue, timer) in &mut state.queues {
+        for index in 0..state.queues.len() {
+            let (queue, timer) = &mut state.queues[index];
             queue.fail_all(error);
-            state.used_bytes -= queue.take_freed_bytes();
             *timer = None;
+            state.take_ended(index);
         }
+        state.may_admit = true;
+    }
+}
+
+impl State {
+    fn take_ended(&mut self, index: usize) {
+        let ended = &mut self.queues[index].0.ended;
+        self.may_admit |= ended.freed_bytes > 0 && !self.lines.is_empty();
+        self.used_bytes -= std::mem::take(&mut ended.freed_bytes);
+        self.after_unlock.woken.append(&mut ended.woken);
+        if let Some(error) = ended.error.take() {
+            self.failures.add(std::mem::take(&mut ended.failed), error);
+        }
+    }
+}
+
+impl AcceptedWork for Sender {
+    fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
+        self.with(|state| state.failures.begin_stop());
+        let flushed = self.flush();
+        Box::pin(async move {
+            for delivery in flushed.turn().await? {
+                // The failures are counted below.
+                let _ = delivery.await;
+            }
+            self.with(|state| {
+                let Some((count, Some(error))) = &state.failures.in_stop else { return Ok(()) };
+                Err(error
+                    .clone()
+                    .reworded(format!("{count} records for `{}` have failed: {error}", self.topic)))
+            })
+        })
+    }
+
+    fn abandon(&self) -> String {
+        self.with(|state| self.end(state, &Error::stopped()));
+        let count = self.with(|state| state.failures.in_stop.as_ref().map_or(0, |(count, _)| *count));
+        format!("{count} records for `{}` are not acknowledged, and may be lost", self.topic)
     }
 }
 
 /// Fails a record that no batch takes.
 fn refuse(state: &mut State, error: Error) -> Delivery {
-    state.refused.get_or_insert_with(|| error.clone());
+    state.failures.add(1, error.clone());
     Delivery::refused(error)
 }
 

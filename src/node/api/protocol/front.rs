@@ -19,9 +19,11 @@ use highwater_shards::stats::ProtocolStats;
 use highwater_shards::time::Instant;
 use tokio::sync::oneshot;
 
+use super::inbound::InboundBuffer;
 use super::session::SessionTask;
 use super::wakes::{SessionWaker, WakeQueue};
 use super::{Protocol, ProtocolContext, ProtocolCoreState, Session};
+use crate::api::pacing;
 use crate::api::subscription::TopicFeeds;
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
@@ -75,6 +77,10 @@ impl RunningSession {
     /// Notes what the tasks have taken. Returns the next deadline, which may have passed.
     fn deadline(&mut self, now: Instant) -> Option<Instant> {
         let shared = &self.session.shared;
+        let malformed = shared.inbound.borrow_mut().error.take();
+        if let Some(error) = malformed {
+            self.session.report("malformed", error);
+        }
         let mut inbound = shared.inbound.borrow_mut();
         let taken = std::mem::take(&mut inbound.taken);
         if taken > 0 {
@@ -88,9 +94,6 @@ impl RunningSession {
             self.received_at = now;
         }
         inbound.reserve(&self.waker);
-        if let Some(error) = inbound.error.take() {
-            self.session.report("malformed", error);
-        }
         if inbound.has_ended || self.session.is_closed() {
             return Some(*self.lingers_since.get_or_insert(now) + shared.core.limits.linger);
         }
@@ -100,7 +103,8 @@ impl RunningSession {
 
     /// Polls the tasks that were woken, and passes on what they have done. Returns why to close the connection.
     fn advance<P: Protocol>(&mut self, cx: &mut Cx<'_, ProtocolFront<P>>) -> Option<CloseReason> {
-        let is_over = self.poll_tasks();
+        let output = Rc::downgrade(&self.session.shared);
+        let is_over = pacing::with_output(Some(output), || self.poll_tasks());
         let deadline = self.deadline(cx.now);
         let shared = &self.session.shared;
         if shared.is_disconnected() {
@@ -131,7 +135,8 @@ impl RunningSession {
                 .report("timed_out", "its next frame is overdue, by its keep-alive or a limit of time");
             return Some(CloseReason::Idle);
         }
-        let trial_ends = shared.outbound.borrow_mut().advance_trial(cx.now);
+        let waiting = shared.outbound.borrow_mut().advance_trial(cx.now);
+        let trial_ends = shared.outbound.borrow().trial_deadline();
         if let Some(at) = deadline
             .into_iter()
             .chain(trial_ends)
@@ -147,6 +152,8 @@ impl RunningSession {
             cx.ask(token, Request::Login(check));
         }
         shared.waker.end_poll();
+        // What a waker sends from here on gets a poll of its own.
+        waiting.into_iter().for_each(Waker::wake);
         None
     }
 }
@@ -156,7 +163,7 @@ impl Drop for RunningSession {
         // Other sessions may keep clones of this one, and tasks that were never run refer to it.
         let shared = &self.session.shared;
         drop((shared.spawned.take(), shared.logins.take()));
-        shared.inbound.borrow_mut().close();
+        shared.change_inbound(InboundBuffer::close);
         shared.close_output();
         shared.core.connections.update(|open| open - 1);
         if shared.core.limits.farewell.is_some() {
@@ -306,7 +313,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         let now = cx.now;
         Self::step(cx, running, |running| {
             running.received_at = now;
-            running.session.shared.inbound.borrow_mut().push(frame);
+            running.session.shared.change_inbound(|inbound| inbound.push(frame));
         });
     }
 
@@ -315,9 +322,9 @@ impl<P: Protocol> Front for ProtocolFront<P> {
             DuplexEvent::Sent(bytes) => {
                 *lingers_since = None;
                 session.count("bytes_sent", bytes);
-                session.shared.outbound.borrow_mut().on_sent(bytes);
+                session.shared.on_sent(bytes);
             }
-            DuplexEvent::InputEnded => session.shared.inbound.borrow_mut().end(),
+            DuplexEvent::InputEnded => session.shared.change_inbound(InboundBuffer::end),
             DuplexEvent::OutputBroken => session.shared.close_output(),
         });
     }
@@ -351,7 +358,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         let is_leaving = self.is_leaving();
         Self::step(cx, running, |running| {
             if is_leaving {
-                running.session.shared.inbound.borrow_mut().end();
+                running.session.shared.change_inbound(InboundBuffer::end);
             }
         });
     }

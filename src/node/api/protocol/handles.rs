@@ -67,17 +67,19 @@ impl Session {
     }
 
     fn service_of_core<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
-        let mut services = self.shared.core.services.borrow_mut();
-        let known = services.get(name).and_then(|handle| handle.downcast_ref::<ServiceHandle<S>>());
+        let services = &self.shared.core.services;
+        let known =
+            services.borrow().get(name).and_then(|handle| handle.downcast_ref::<ServiceHandle<S>>()).cloned();
         if let Some(handle) = known.filter(|handle| handle.is_current()) {
-            return Ok(handle.clone());
+            return Ok(handle);
         }
         let handle = ServiceHandle::open(&self.shared.env, name)?;
         let wanted = self.shared.core.context.service_partitions.get(name).copied();
         if let Err(error) = check_partitions(name, handle.partitions(), wanted) {
             highwater_base::warn!("{error}");
         }
-        services.insert(name.to_owned(), Box::new(handle.clone()));
+        // The old handle may hold the program's wakers, so it is dropped after the borrow.
+        let _replaced = services.borrow_mut().insert(name.to_owned(), Box::new(handle.clone()));
         Ok(handle)
     }
 
@@ -99,6 +101,9 @@ impl Session {
 
     /// Returns a builder for a consumer, which has reads and connections of its own. For many clients,
     /// [subscribe](Self::subscribe) instead.
+    ///
+    /// In a session's task, a consumer waits for [room](Self::room) once the client has left half of
+    /// `kafka.unsent_bytes_max` unread, or the core's memory for unsent bytes is used up.
     ///
     /// # Errors
     /// When the user may not read the topic now.

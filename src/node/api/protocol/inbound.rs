@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
 use highwater_shards::ids::ConnId;
 
 use super::ProtocolCoreState;
-use crate::handle::{Error, ErrorKind};
+use crate::handle::{Error, ErrorKind, Result};
 
 /// What a connection may buffer on its own account.
 const AHEAD_BYTES: usize = 8 << 10;
@@ -29,7 +29,6 @@ pub(super) struct InboundBuffer {
     wanted: Option<usize>,
     /// This connection's part of [`LargeFrames`].
     reserved: usize,
-    reader: Option<Waker>,
     pub has_ended: bool,
     /// Why no further frame can be cut.
     pub error: Option<Error>,
@@ -47,7 +46,6 @@ impl InboundBuffer {
             rest,
             wanted: None,
             reserved: 0,
-            reader: None,
             has_ended: false,
             error: None,
             taken: 0,
@@ -56,28 +54,24 @@ impl InboundBuffer {
 
     pub fn push(&mut self, bytes: Bytes) {
         match self.core.frame_len {
-            _ if self.has_ended => return,
+            _ if self.has_ended => {}
             None if bytes.len() > self.core.limits.frame_bytes => self.refuse(bytes.len()),
             None => assert!(self.next.replace(bytes).is_none(), "a full session gets no frame"),
             Some(_) if self.rest.is_empty() => self.rest = bytes.into(),
             Some(_) => self.rest.extend_from_slice(&bytes),
         }
-        self.cut();
-        if let Some(reader) = self.reader.take_if(|_| self.next.is_some()) {
-            reader.wake();
-        }
     }
 
-    fn cut(&mut self) {
-        let Some(frame_len) = self.core.frame_len else { return };
-        if self.next.is_some() || self.rest.is_empty() {
-            return;
-        }
-        if self.wanted.is_none() {
-            match frame_len(&self.rest) {
-                Ok(wanted) => self.wanted = wanted,
-                Err(error) => return self.fail(error),
-            }
+    /// Returns the argument for [`Self::cut`], if a frame is to be cut. This calls the program.
+    pub fn measure(&self) -> Option<Result<Option<usize>>> {
+        let frame_len = self.core.frame_len.filter(|_| self.next.is_none() && !self.rest.is_empty())?;
+        Some(if self.wanted.is_some() { Ok(self.wanted) } else { frame_len(&self.rest) })
+    }
+
+    pub fn cut(&mut self, measured: Result<Option<usize>>) {
+        match measured {
+            Ok(wanted) => self.wanted = wanted,
+            Err(error) => return self.fail(error),
         }
         let len = self.wanted.unwrap_or(self.rest.len() + 1);
         if !(1..=self.core.limits.frame_bytes).contains(&len) {
@@ -105,7 +99,6 @@ impl InboundBuffer {
 
     pub fn end(&mut self) {
         self.has_ended = true;
-        self.reader.take().into_iter().for_each(Waker::wake);
     }
 
     pub fn close(&mut self) {
@@ -115,18 +108,17 @@ impl InboundBuffer {
         self.end();
     }
 
-    pub fn poll_frame(&mut self, cx: &Context<'_>) -> Poll<Option<Bytes>> {
+    pub fn is_readable(&self) -> bool {
+        self.next.is_some() || self.has_ended
+    }
+
+    pub fn poll_frame(&mut self) -> Poll<Option<Bytes>> {
         if let Some(frame) = self.next.take() {
             self.taken += 1;
             self.release();
-            self.cut();
             return Poll::Ready(Some(frame));
         }
-        if self.has_ended {
-            return Poll::Ready(None);
-        }
-        self.reader.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
-        Poll::Pending
+        if self.has_ended { Poll::Ready(None) } else { Poll::Pending }
     }
 
     /// Whether the shard is to stop reading from the client.

@@ -176,7 +176,8 @@ impl ProtocolCoreState {
     /// Logs why a client is turned away, so that an operator learns why a device cannot connect.
     fn log(&self, now: Instant, peer: SocketAddr, event: &'static str, why: &str) {
         let why = close_log::printable(why);
-        match self.close_log.borrow_mut().note(now, peer.ip(), event, &why) {
+        let unlogged = self.close_log.borrow_mut().note(now, peer.ip(), event, &why);
+        match unlogged {
             Some(0) => highwater_base::info!(protocol = self.label, "a client at {peer}: {why}"),
             Some(unlogged) => {
                 highwater_base::info!(protocol = self.label, unlogged, "a client at {peer}: {why}")

@@ -1,4 +1,6 @@
 //! The bytes that a session has sent and its socket has not taken yet. All that one poll sends shares a write.
+//!
+//! A waker may use the session, so the buffer returns those that are due instead of calling them.
 
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -98,6 +100,13 @@ impl OutboundBuffer {
         Poll::Pending
     }
 
+    /// Waits for room once the client is far behind. That is well before [`Self::is_overrun`], and before the shard stops
+    /// reading from the client. A session that asks for room itself does not come so far unless memory is short.
+    pub fn poll_pace(&mut self, cx: &Context<'_>) -> Poll<()> {
+        let is_far_behind = self.unsent > self.core.context.unsent_bytes_max / 2 || self.is_memory_short();
+        if is_far_behind { self.poll_room(cx).map(drop) } else { Poll::Ready(()) }
+    }
+
     /// Is ready with whether there is room, once a write has been tried.
     pub fn poll_written(&mut self, cx: &Context<'_>) -> Poll<bool> {
         if self.trial == WriteTrial::Failed {
@@ -110,8 +119,9 @@ impl OutboundBuffer {
         room
     }
 
-    /// Goes on with the trial of a write. Returns when to call this again.
-    pub fn advance_trial(&mut self, now: Instant) -> Option<Instant> {
+    /// Goes on with the trial of a write. Call it again at [`Self::trial_deadline`].
+    #[must_use]
+    pub fn advance_trial(&mut self, now: Instant) -> Vec<Waker> {
         match self.trial {
             WriteTrial::Asked => self.trial = WriteTrial::FirstWait(now + WRITE_WAIT),
             WriteTrial::FirstWait(until) if until <= now => {
@@ -119,10 +129,14 @@ impl OutboundBuffer {
             }
             WriteTrial::SecondWait(until) if until <= now => {
                 self.trial = WriteTrial::Failed;
-                self.waiting.drain(..).for_each(Waker::wake);
+                return std::mem::take(&mut self.waiting);
             }
             _ => {}
         }
+        Vec::new()
+    }
+
+    pub fn trial_deadline(&self) -> Option<Instant> {
         match self.trial {
             WriteTrial::FirstWait(until) | WriteTrial::SecondWait(until) => Some(until),
             _ => None,
@@ -147,21 +161,26 @@ impl OutboundBuffer {
         std::mem::take(&mut self.parts)
     }
 
-    pub fn on_sent(&mut self, bytes: usize) {
+    #[must_use]
+    pub fn on_sent(&mut self, bytes: usize) -> Vec<Waker> {
         if self.is_broken {
-            return;
+            return Vec::new();
         }
         (self.with_shard, self.unsent) = (self.with_shard - bytes, self.unsent - bytes);
         self.core.unsent_bytes.update(|all| all - bytes);
-        if self.has_room() {
-            self.trial = WriteTrial::NotAsked;
-            self.waiting.drain(..).for_each(Waker::wake);
+        if !self.has_room() {
+            return Vec::new();
         }
+        self.trial = WriteTrial::NotAsked;
+        std::mem::take(&mut self.waiting)
     }
 
-    pub fn close(&mut self) {
-        self.take();
-        self.on_sent(self.unsent);
+    /// Also returns the unsent parts, whose memory may have an owner of the program's.
+    #[must_use]
+    pub fn close(&mut self) -> (Vec<Waker>, Vec<Bytes>) {
+        let parts = self.take();
+        let waiting = self.on_sent(self.unsent);
         self.is_broken = true;
+        (waiting, parts)
     }
 }

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake as _};
+use std::task::{Context, Poll, Wake as _, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use super::outbound::OutboundBuffer;
 use super::wakes::SessionWaker;
 use super::{ProtocolCoreState, SessionHandle, TIME_MAX};
 use crate::api::handle_env::HandleEnv;
+use crate::api::pacing::PacedOutput;
 use crate::api::rights::HandleRights;
 use crate::api::subscription::SubscriberOutput;
 use crate::handle::{Error, ErrorKind, Result};
@@ -46,6 +47,8 @@ pub(super) struct SessionState {
     user: RefCell<String>,
     pub rights: RefCell<HandleRights>,
     pub inbound: RefCell<InboundBuffer>,
+    /// The task that waits for a frame.
+    reader: Cell<Option<Waker>>,
     pub outbound: RefCell<OutboundBuffer>,
     /// Tasks that were not polled yet. `None` once the connection is closed.
     pub spawned: RefCell<Option<Vec<SessionTask>>>,
@@ -64,19 +67,55 @@ impl SessionState {
         self.is_disconnected.get() || self.handle.get().is_some_and(SessionHandle::wants_disconnect)
     }
 
+    /// Changes the inbound buffer, cuts the next frame, and wakes the task that waits for it.
+    pub fn change_inbound(&self, change: impl FnOnce(&mut InboundBuffer)) {
+        change(&mut self.inbound.borrow_mut());
+        self.cut();
+        if self.inbound.borrow().is_readable() {
+            self.reader.take().into_iter().for_each(Waker::wake);
+        }
+    }
+
+    fn cut(&self) {
+        let measured = self.inbound.borrow().measure();
+        if let Some(measured) = measured {
+            self.inbound.borrow_mut().cut(measured);
+        }
+    }
+
+    fn poll_frame(&self, cx: &Context<'_>) -> Poll<Option<Bytes>> {
+        let frame = self.inbound.borrow_mut().poll_frame();
+        if frame.is_ready() {
+            self.cut();
+        } else {
+            self.reader.set(Some(cx.waker().clone()));
+        }
+        frame
+    }
+
+    fn has_room(&self) -> bool {
+        self.outbound.borrow().has_room()
+    }
+
+    pub fn on_sent(&self, bytes: usize) {
+        let waiting = self.outbound.borrow_mut().on_sent(bytes);
+        waiting.into_iter().for_each(Waker::wake);
+    }
+
     /// Takes the frames of other threads for as long as there is room.
     pub fn forward_handle(&self) {
-        let (Some(handle), mut outbound) = (self.handle.get(), self.outbound.borrow_mut()) else { return };
-        while outbound.has_room() && handle.forward(&mut outbound) {}
+        let Some(handle) = self.handle.get() else { return };
+        while self.has_room() && handle.forward(&self.outbound) {}
     }
 
     /// Takes the last frames of other threads.
     pub fn close_handle(&self) {
-        self.handle.get().into_iter().for_each(|handle| handle.close(&mut self.outbound.borrow_mut()));
+        self.handle.get().into_iter().for_each(|handle| handle.close(&self.outbound));
     }
 
     pub fn close_output(&self) {
-        self.outbound.borrow_mut().close();
+        let (waiting, _unsent) = self.outbound.borrow_mut().close();
+        waiting.into_iter().for_each(Waker::wake);
         self.close_handle();
     }
 }
@@ -88,6 +127,12 @@ impl SubscriberOutput for SessionState {
             self.waker.request_flush();
         }
         written
+    }
+}
+
+impl PacedOutput for SessionState {
+    fn poll_pace(&self, cx: &Context<'_>) -> Poll<()> {
+        self.outbound.borrow_mut().poll_pace(cx)
     }
 }
 
@@ -117,6 +162,7 @@ impl Session {
             user: RefCell::new(ANONYMOUS.into()),
             rights: RefCell::new(HandleRights::of(&[ANONYMOUS.into()], peer.ip(), &core.context.security)),
             inbound: RefCell::new(InboundBuffer::new(core, conn)),
+            reader: Cell::new(None),
             outbound: RefCell::new(OutboundBuffer::new(core)),
             spawned: RefCell::new(Some(Vec::new())),
             logins: RefCell::default(),
@@ -137,7 +183,7 @@ impl Session {
     /// Returns the next frame, or `None` after the client's last. Unless the protocol is raw, it comes without the four
     /// bytes of its length. One task at a time may wait for it, and may give that up without losing a frame.
     pub async fn next_frame(&self) -> Option<Bytes> {
-        let frame = poll_fn(|cx| self.shared.inbound.borrow_mut().poll_frame(cx)).await;
+        let frame = poll_fn(|cx| self.shared.poll_frame(cx)).await;
         self.shared.waker.request_flush();
         frame
     }
@@ -158,24 +204,23 @@ impl Session {
     }
 
     /// Sends a frame, as an answer or unasked, whether there is [room](Self::room) or not. A client that leaves twice
-    /// `kafka.unsent_bytes_max` unread is disconnected.
+    /// `kafka.unsent_bytes_max` unread is disconnected. A [`Consumer`](crate::api::Consumer) waits for the client before that.
     pub fn send(&self, frame: &[u8]) {
         self.send_shared(frame, &Bytes::new());
     }
 
     /// Like [`Self::send`], for one frame of `head` and `body`. A body of 4 KiB or more is not copied.
     pub fn send_shared(&self, head: &[u8], body: &Bytes) {
-        let mut outbound = self.shared.outbound.borrow_mut();
         // This thread may have sent through the handle before.
-        self.shared.handle.get().into_iter().for_each(|handle| _ = handle.forward(&mut outbound));
-        outbound.push(head, body);
+        self.shared.handle.get().into_iter().for_each(|handle| _ = handle.forward(&self.shared.outbound));
+        self.shared.outbound.borrow_mut().push(head, body);
         self.shared.waker.request_flush();
     }
 
     /// Whether the client has read enough for one more frame of any size. Frames that were sent since this task last
     /// waited count as unread, so judge a client by [`Self::keeps_up`].
     pub fn has_room(&self) -> bool {
-        self.shared.outbound.borrow().has_room()
+        self.shared.has_room()
     }
 
     /// Like [`Self::has_room`], but first gives the socket 20 ms to make room. After a `false` it does not wait again
@@ -218,7 +263,7 @@ impl Session {
             let SessionState { waker, core, outbound, .. } = &*self.shared;
             let handle = SessionHandle::new(Arc::clone(waker).into(), core.limits.unsent_bytes);
             if self.is_closed() {
-                handle.close(&mut outbound.borrow_mut());
+                handle.close(outbound);
             }
             // Like any task, this keeps the connection open behind the client's last frame.
             let watched = handle.clone();

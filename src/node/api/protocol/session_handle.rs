@@ -3,6 +3,7 @@
 
 #![expect(clippy::disallowed_types, reason = "driver: threads queue frames under a short lock")]
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -111,14 +112,15 @@ impl SessionHandle {
         self.0.line.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Accepts a frame, or returns it with the line if it has to wait.
-    fn offer(&self, frame: Bytes) -> Result<Option<(Bytes, MutexGuard<'_, FrameLine>)>> {
+    /// Accepts a frame, or returns it with the line if it has to wait. The lock comes first, so that it is released before
+    /// the frame's owner is dropped.
+    fn offer(&self, frame: Bytes) -> Result<Option<(MutexGuard<'_, FrameLine>, Bytes)>> {
         let mut line = self.line();
         if line.is_closed {
             return Err(disconnected());
         }
         if !line.waiting.is_empty() || !line.fits(&frame) {
-            return Ok(Some((frame, line)));
+            return Ok(Some((line, frame)));
         }
         line.accept(frame);
         drop(line);
@@ -142,7 +144,7 @@ impl SessionHandle {
     /// Sends a frame as soon as there is room. Fails as `Disconnected` if the client is gone. Dropping the result
     /// cancels the frame only while that still waits for room.
     pub fn send(&self, frame: Bytes) -> Pending<()> {
-        let (frame, mut line) = match self.offer(frame) {
+        let (mut line, frame) = match self.offer(frame) {
             Ok(Some(refused)) => refused,
             outcome => return Pending::ready(outcome.map(drop)),
         };
@@ -183,25 +185,25 @@ impl SessionHandle {
 
     /// Passes the accepted frames on. Only room at the connection makes room for more, and this returns whether there
     /// are such.
-    pub(super) fn forward(&self, outbound: &mut OutboundBuffer) -> bool {
+    pub(super) fn forward(&self, outbound: &RefCell<OutboundBuffer>) -> bool {
         let mut line = self.line();
         let frames = std::mem::take(&mut line.accepted);
-        if outbound.has_room() {
+        if outbound.borrow().has_room() {
             line.bytes = 0;
         }
         let admitted = line.admit();
         drop(line);
-        frames.iter().for_each(|frame| outbound.push(&[], frame));
+        frames.iter().for_each(|frame| outbound.borrow_mut().push(&[], frame));
         let has_more = !admitted.is_empty();
         tell(admitted);
         has_more
     }
 
     /// Passes the accepted frames on, and fails all others.
-    pub(super) fn close(&self, outbound: &mut OutboundBuffer) {
+    pub(super) fn close(&self, outbound: &RefCell<OutboundBuffer>) {
         let line =
             std::mem::replace(&mut *self.line(), FrameLine { is_closed: true, ..FrameLine::default() });
-        line.accepted.iter().for_each(|frame| outbound.push(&[], frame));
+        line.accepted.iter().for_each(|frame| outbound.borrow_mut().push(&[], frame));
         self.0.on_close.notify_waiters();
     }
 }

@@ -11,11 +11,13 @@ use futures_util::future::{BoxFuture, join_all};
 use highwater_queues::wire::{QueueCall, QueueReply, QueueRequest, TakeLimits};
 use highwater_shards::ids::{NodeId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError};
+use tokio::sync::watch;
 
 use crate::api::handle_env::HandleEnv;
 use crate::api::leader_calls::LeaderCalls;
+use crate::api::stop::AcceptedWork;
 use crate::api::{remote_changes, service};
-use crate::handle::{Error, Result};
+use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::command::{Edit, QueueChange};
 use crate::metadata::group_config::ShareSettings;
 use crate::metadata::image::Topic;
@@ -46,6 +48,54 @@ pub(super) struct WorkerCalls {
     watched_leaders: Vec<LeaderCalls>,
     /// While the worker waits for jobs: the partitions whose watches have ended, and that it has not asked yet.
     woken: Mutex<Option<BTreeSet<u32>>>,
+    settlements: watch::Sender<Settlements>,
+}
+
+/// How many calls that settle jobs have no answer yet, and how many have failed.
+#[derive(Default)]
+struct Settlements {
+    open: usize,
+    failed: usize,
+}
+
+/// Counts a settlement as open until it is dropped.
+struct OpenSettlement {
+    of: watch::Sender<Settlements>,
+    is_done: bool,
+}
+
+impl OpenSettlement {
+    fn on_answer(mut self, answer: &Answer) {
+        self.is_done = matches!(answer, Answer::Called(Ok(bytes)) if matches!(QueueReply::decode(bytes).0, QueueReply::Done));
+    }
+}
+
+impl Drop for OpenSettlement {
+    fn drop(&mut self) {
+        self.of
+            .send_modify(|of| (of.open, of.failed) = (of.open - 1, of.failed + usize::from(!self.is_done)));
+    }
+}
+
+impl AcceptedWork for WorkerCalls {
+    fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
+        let failed_before = self.settlements.borrow().failed;
+        Box::pin(async move {
+            self.leave().await;
+            if self.settlements.borrow().failed == failed_before {
+                return Ok(());
+            }
+            let words = format!("the share group {:?} may get settled jobs again", self.group);
+            Err(Error::new(ErrorKind::NotAvailable, words))
+        })
+    }
+
+    fn abandon(&self) -> String {
+        format!(
+            "a worker of the share group {:?} has not left, so its jobs come again when their locks expire",
+            self.group
+        )
+    }
 }
 
 /// Changes a share group through the control core of this process's node.
@@ -75,15 +125,27 @@ impl WorkerCalls {
         }
         let leaders = || LeaderCalls::new(&topic, env);
         let watched = topic.partitions.len().min(WATCH_ROUTES_MAX);
-        Ok(Arc::new(Self {
+        let calls = Arc::new(Self {
             env: Arc::clone(env),
             group: group.to_owned(),
             worker: env.random()? as u64,
             leaders: leaders(),
             watched_leaders: std::iter::repeat_with(leaders).take(watched).collect(),
             woken: Mutex::default(),
+            settlements: watch::Sender::default(),
             topic,
-        }))
+        });
+        env.stop.register(&calls).map(|()| calls)
+    }
+
+    /// Releases the worker's jobs at once. The result is ready when that and all settlements are answered.
+    pub fn leave(&self) -> impl Future<Output = ()> + Send + use<> {
+        let left = join_all((0..self.partitions()).map(|index| self.call(index, QueueRequest::Leave)));
+        let mut settlements = self.settlements.subscribe();
+        async move {
+            left.await;
+            let _ = settlements.wait_for(|of| of.open == 0).await;
+        }
     }
 
     /// Waits for a new topic of the same name, and opens that. The cluster has the group begin at its start.
@@ -173,7 +235,12 @@ impl WorkerCalls {
         if let (QueueRequest::Take(_), Some(woken)) = (&verb, &mut *self.woken()) {
             woken.remove(&index);
         }
-        let (answer, topic) = (self.leaders.call(index, self.op(verb), || ()), Arc::clone(&self.topic));
+        let settlement = matches!(verb, QueueRequest::Settle(_)).then(|| {
+            self.settlements.send_modify(|of| of.open += 1);
+            OpenSettlement { of: self.settlements.clone(), is_done: false }
+        });
+        let observe = move |answer: &Answer| settlement.into_iter().for_each(|open| open.on_answer(answer));
+        let (answer, topic) = (self.leaders.call(index, self.op(verb), observe), Arc::clone(&self.topic));
         Box::pin(async move {
             match answer.await? {
                 Some(Answer::Called(Ok(bytes))) => Ok(QueueReply::decode(&bytes)),
@@ -189,7 +256,7 @@ impl WorkerCalls {
         let is_shared = self.partitions() as usize > routes && self.far_leader(index).is_some();
         let watch = self.op(QueueRequest::Watch(if is_shared { SHARED_WATCH_MS } else { WATCH_MS }));
         let calls = Arc::downgrade(self);
-        let on_wake = move || {
+        let on_wake = move |_: &Answer| {
             let Some(calls) = calls.upgrade() else { return };
             let is_taking = calls.woken().as_mut().map(|woken| woken.insert(index)).is_some();
             if !is_taking {

@@ -226,6 +226,9 @@ impl Queue {
 
     fn settle<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>, kind: AcknowledgeType) -> Pending<()> {
         let calls = self.calls();
+        if calls.env.stop.has_begun() {
+            return Pending::ready(Err(Error::stopped()));
+        }
         let mut places = Vec::from_iter(jobs.into_iter().map(|job| (job.topic, job.partition, job.offset)));
         if places.iter().any(|(topic, ..)| *topic != calls.topic.id) {
             let words = format!("these jobs are not from the present topic `{}`", calls.topic.name);
@@ -265,6 +268,8 @@ impl Queue {
 impl Drop for Queue {
     fn drop(&mut self) {
         let calls = self.calls();
-        (0..calls.partitions()).for_each(|index| calls.tell(index, QueueRequest::Leave));
+        let left = calls.leave();
+        // A stop that follows waits for these calls.
+        Arc::clone(&calls.env).spawn(async move { _ = calls.env.unless_stopped(left).await });
     }
 }

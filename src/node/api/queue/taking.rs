@@ -94,6 +94,9 @@ impl TakeState {
     pub async fn take(&mut self, calls: &Arc<WorkerCalls>, count: usize) -> Result<Option<Vec<Job>>> {
         let (_taking, mut images) = (calls.begin_taking(), calls.env.images.clone());
         loop {
+            if calls.env.stop.has_begun() {
+                return Err(Error::stopped());
+            }
             if let Some(jobs) = self.take_locked(calls, count).await {
                 return Ok(Some(jobs));
             }

@@ -21,9 +21,10 @@ use super::replay::{ResidentPartition, ResidentRunner, records_of};
 use super::retention::RetentionGuard;
 use super::saves::{SaveThread, SaveThreadJob};
 use crate::config::Config;
-use crate::handle::{Error, ErrorKind, Result, block_on};
+use crate::handle::{Error, ErrorKind, Reason, Result, block_on};
 use crate::metadata::collect::Collect as _;
 use crate::metadata::topic_config::TopicDefaults;
+use crate::runtime::CoreMask;
 
 /// Backoff between two requests to change retention.
 const RETENTION_BACKOFF: Duration = Duration::from_secs(1);
@@ -41,8 +42,9 @@ pub(in crate::api) fn prepare<R: Resident>(
     make: Arc<dyn Fn(ShardId) -> R + Send + Sync>,
     config: &Config,
     shards: usize,
+    helpers: CoreMask,
 ) -> io::Result<(ResidentQueues<R>, impl Fn(ShardId) -> AnyGuest + Send + Sync + use<R>)> {
-    let saves = Arc::new(SaveThread::start(&config.storage.data_dir)?);
+    let saves = Arc::new(SaveThread::start(&config.storage.data_dir, helpers)?);
     let receivers: Vec<_> = (0..shards).map(|_| SegQueue::new()).collect();
     let queues = receivers.iter().map(|place| {
         let (sender, receiver) = mpsc::channel(CALLS_MAX);
@@ -136,8 +138,8 @@ impl<R: Resident> ResidentGuest<R> {
                 Ok(is_here)
             }
             _ if cx.view.revision < queued.revision => Ok(false),
-            Ok(_) => Err(Error::deleted(partition.topic())),
-            Err(error) => Err(error),
+            Err(error) if cx.view.topic_by_id(partition.id.topic).is_some() => Err(error),
+            _ => Err(Error::deleted(partition.topic())),
         }
     }
 
@@ -177,8 +179,9 @@ impl<R: Resident> ResidentGuest<R> {
     /// Handles the outcome of one of the application's appends or reads.
     fn on_answer(&mut self, cx: &mut GuestContext<'_>, token: Token, answer: Answer) {
         if let Answer::Appended(appended) = answer {
-            let offset = appended.map(|at| at.base_offset.0).map_err(Error::from);
             let partition = self.runner.appends.remove(&AppendId(token.0));
+            let offset =
+                appended.map(|at| at.base_offset.0).map_err(|error| with_reason(cx, partition, error.into()));
             let followed = partition.and_then(|partition| self.followed.get_mut(&partition));
             if let (Some(followed), Ok(base)) = (followed, &offset) {
                 followed.appended = Offset(base + 1);
@@ -186,7 +189,8 @@ impl<R: Resident> ResidentGuest<R> {
             self.runner.call(cx, |state, core| state.appended(core, AppendId(token.0), offset));
         } else if let Some((partition, from)) = self.runner.reads.remove(&ReadId(token.0)) {
             let Answer::Read(read) = answer else { unreachable!("a read without a watch has one response") };
-            let records = records_of(&partition, from, read);
+            let records = records_of(&partition, from, read)
+                .map_err(|error| with_reason(cx, Some(partition.id), error));
             self.runner.call(cx, |state, core| state.fetched(core, ReadId(token.0), records));
         }
     }
@@ -202,6 +206,12 @@ impl<R: Resident> ResidentGuest<R> {
     fn is_appending(&self, partition: PartitionId) -> bool {
         self.runner.appends.values().any(|&of| of == partition)
     }
+}
+
+/// A shard does not tell a deleted partition from one that has moved.
+fn with_reason(cx: &GuestContext<'_>, partition: Option<PartitionId>, error: Error) -> Error {
+    let is_deleted = partition.is_some_and(|partition| cx.view.topic_by_id(partition.topic).is_none());
+    if is_deleted { error.because(Reason::TopicDeleted) } else { error }
 }
 
 impl<R: Resident> Drop for ResidentGuest<R> {

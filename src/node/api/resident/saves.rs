@@ -18,6 +18,7 @@ use crate::descriptors::wait_to_open;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::envelope::{self, Schema};
 use crate::metadata::image::Image;
+use crate::runtime::CoreMask;
 use crate::store::folder::{Folder as _, FsFolder};
 
 const SAVED: Schema = Schema { name: "saved state of a resident", kind: 24, schema: 1 };
@@ -51,10 +52,9 @@ pub(super) struct SaveThread {
 }
 
 impl SaveThread {
-    pub fn start(data_dir: &Path) -> io::Result<Self> {
+    pub fn start(data_dir: &Path, cores: CoreMask) -> io::Result<Self> {
         let ((jobs, queue), folder) = (mpsc::channel(), FsFolder::at(&data_dir.join("residents")));
-        let thread =
-            std::thread::Builder::new().name("engine-saves".into()).spawn(move || run(&folder, &queue))?;
+        let thread = cores.spawn("engine-saves", move || run(&folder, &queue))?;
         Ok(Self { jobs, thread: Some(thread) })
     }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::task::AtomicWaker;
 use highwater_services::caller::{CallGroupError, CallGroupErrorKind, CallMode, PartitionCaller};
 use highwater_services::keys::Key;
@@ -33,8 +34,9 @@ use super::senders::ChannelSlot;
 use crate::api::coalescing::{CoalescingWindow, WaiterInterest};
 use crate::api::handle_env::{BATCH_BYTES_MAX, HandleEnv};
 use crate::api::routes::LeaderRoutes;
+use crate::api::stop::AcceptedWork;
 use crate::api::timer::Timer;
-use crate::handle::{Error, ErrorKind, Result, block_on_for, sleep_on, wait_on};
+use crate::handle::{Error, ErrorKind, Result, sleep_on, wait_on, wait_on_for};
 use crate::metadata::image::{FeatureLevel, Image};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -45,6 +47,14 @@ const MODES: [CallMode; 3] = [CallMode::Calls, CallMode::Queries, CallMode::Stal
 const QUEUE_SHIFT: u32 = 44;
 
 thread_local!(pub(super) static BUFFER: RefCell<AlignedVec> = RefCell::default());
+
+/// Lends this thread's buffer. `work` may run the program's wakers and codecs, which may call a service again.
+fn with_buffer<T>(work: impl FnOnce(&mut AlignedVec) -> T) -> T {
+    let mut buffer = BUFFER.take();
+    let outcome = work(&mut buffer);
+    BUFFER.set(buffer);
+    outcome
+}
 
 /// The outcome of a group of calls.
 #[derive(Debug, Default)]
@@ -108,7 +118,7 @@ impl<T: Reply> Answering<T> {
         };
         let CallGroupOutcome { items, starts, error } = self.ticket.outcome.get()?;
         Some(match starts.get(self.position).and_then(|start| ItemIter(&items[*start..]).next()) {
-            Some(Ok(item)) => BUFFER.with_borrow_mut(|buffer| T::decode(item, buffer)).ok_or_else(unreadable),
+            Some(Ok(item)) => with_buffer(|buffer| T::decode(item, buffer)).ok_or_else(unreadable),
             Some(Err(void)) => Err(error_of("", void.failed())),
             None => Err(error.clone().unwrap_or_else(unreadable)),
         })
@@ -126,7 +136,22 @@ impl<T: Reply> Answering<T> {
 
     /// Blocks this thread until the answer is there, or returns `None` after `time`.
     pub fn wait_for(&mut self, time: Duration) -> Option<Result<T>> {
-        self.look().or_else(|| block_on_for(self, time))
+        self.look().or_else(|| wait_on_for(self, time))
+    }
+}
+
+impl<T> Answering<T> {
+    /// Has `cx` woken when the call's group has an outcome.
+    fn register(&mut self, cx: &Context<'_>) {
+        self.ticket.interest.on_poll();
+        self.ticket.after.iter().for_each(|calls| calls.interest.on_poll());
+        let enlist = || {
+            let waker = Arc::<AtomicWaker>::default();
+            self.ticket.waiting.push(Arc::clone(&waker));
+            waker
+        };
+        self.waker.get_or_insert_with(enlist).register(cx.waker());
+        fence(Ordering::SeqCst);
     }
 }
 
@@ -138,15 +163,7 @@ impl<T: Reply> Future for Answering<T> {
             return Poll::Ready(answer);
         }
         let this = self.get_mut();
-        this.ticket.interest.on_poll();
-        this.ticket.after.iter().for_each(|calls| calls.interest.on_poll());
-        let enlist = || {
-            let waker = Arc::<AtomicWaker>::default();
-            this.ticket.waiting.push(Arc::clone(&waker));
-            waker
-        };
-        this.waker.get_or_insert_with(enlist).register(cx.waker());
-        fence(Ordering::SeqCst);
+        this.register(cx);
         this.look().map_or(Poll::Pending, Poll::Ready)
     }
 }
@@ -254,7 +271,10 @@ impl<S: Service> ServiceHandle<S> {
             return self.queues.answering(Err(Error::denied(&self.queues.name)));
         }
         let partition = key.partition(self.partitions());
-        self.queues.answering(BUFFER.with_borrow_mut(|buffer| {
+        if mode == CallMode::Calls && self.queues.env.stop.has_begun() {
+            return self.queues.answering(Err(Error::stopped()));
+        }
+        self.queues.answering(with_buffer(|buffer| {
             message.encode(buffer);
             self.queues.push(partition, mode, (buffer, is_marked), WAITING_BYTES_MAX)
         }))
@@ -323,6 +343,25 @@ impl Answers for CallAnswers {
     }
 }
 
+/// A partition applies calls in order, so a stop waits for the newest ones of each.
+impl AcceptedWork for CallQueues {
+    fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
+        let newest = (0..self.queues.len()).step_by(MODES.len()).filter_map(|index| self.follow_calls(index));
+        let ended = join_all(newest.map(|ticket| {
+            let mut last = self.answering::<()>(Ok((ticket, 0)));
+            std::future::poll_fn(move |cx| {
+                last.register(cx);
+                last.ticket.outcome.get().map_or(Poll::Pending, |outcome| Poll::Ready(outcome.error.clone()))
+            })
+        }));
+        Box::pin(async move { ended.await.into_iter().flatten().next().map_or(Ok(()), Err) })
+    }
+
+    fn abandon(&self) -> String {
+        format!("calls of the service `{}` have no answer, and may or may not take effect", self.name)
+    }
+}
+
 impl CallQueues {
     fn open(env: &Arc<HandleEnv>, name: &str, sizes: TypeSizes, timeout: Duration) -> Result<Arc<Self>> {
         let image = env.image();
@@ -339,7 +378,7 @@ impl CallQueues {
             });
             CallQueue { state, responses: SegQueue::new() }
         };
-        Ok(Arc::new_cyclic(|this: &Weak<Self>| Self {
+        let queues = Arc::new_cyclic(|this: &Weak<Self>| Self {
             this: this.clone(),
             name: name.to_owned(),
             env: Arc::clone(env),
@@ -347,7 +386,13 @@ impl CallQueues {
             queues: topic.partitions.iter().flat_map(|_| MODES.map(queue)).collect(),
             channels: topic.partitions.iter().map(|_| ChannelSlot::default()).collect(),
             has_ended: AtomicBool::new(env.has_stopped()),
-        }))
+        });
+        // Sessions on the cores have had their farewell before the handles stop, and their clients are promised nothing
+        // more. Once the stop has begun, each call fails by itself.
+        if !highwater_shards::reactor::outside::is_shard_thread() {
+            let _ = env.stop.register(&queues);
+        }
+        Ok(queues)
     }
 
     fn partitions(&self) -> u32 {
@@ -375,7 +420,12 @@ impl CallQueues {
         Answering { ticket, position, waker: None, queues: Arc::clone(self), answer: PhantomData }
     }
 
-    /// Sends a change among the calls. Its answer is its offset.
+    /// Sends what [`Self::change_address`] has queued. Call it also after a failure.
+    pub fn send_changes(&self, partition: u32) {
+        self.resume(partition as usize * MODES.len() + CallMode::Calls as usize);
+    }
+
+    /// Queues a change among the calls. Its answer is its offset.
     pub fn change_address(self: &Arc<Self>, change: AddressChange) -> Result<Answering<u64>> {
         let (address, bytes_max) = match change {
             AddressChange::Open(address) | AddressChange::OpenFrom(address, _) => {
@@ -418,12 +468,16 @@ impl CallQueues {
             }
             (Arc::clone(ticket), position)
         });
-        if matches!(pushed, Some((_, 0))) {
+        // Who changes an address holds a lock, and calls `send_changes` after it.
+        let is_change = item.1 && mode == CallMode::Calls;
+        if !is_change && matches!(pushed, Some((_, 0))) {
             self.work(index, state);
         } else {
             drop(state);
         }
-        self.catch_up(index);
+        if !is_change {
+            self.catch_up(index);
+        }
         let why = "16 MiB of this handle's calls wait already; await some answers first";
         pushed.ok_or_else(|| self.error(partition, ErrorKind::Overloaded, why))
     }
@@ -492,7 +546,8 @@ impl CallQueues {
         }
         // The timer may have fired meanwhile, and its call was taken with the responses.
         let now = self.env.now();
-        let mut ended = self.has_ended.load(Ordering::SeqCst).then(Error::stopped);
+        let is_closed = self.env.remote.is_some() && self.env.has_stopped();
+        let mut ended = (is_closed || self.has_ended.load(Ordering::SeqCst)).then(Error::stopped);
         if ended.is_none() && !state.caller.is_idle() {
             ended = self.send(index, &mut state, now).err();
         }

@@ -95,7 +95,7 @@ fn error_message(error: PartitionError) -> String {
 }
 
 pub(super) fn deleted(name: &str) -> Error {
-    Error::new(ErrorKind::Unknown, format!("the service `{name}` was deleted, with its state"))
+    Error::deleted(name).reworded(format!("the service `{name}` was deleted, with its state"))
 }
 
 /// Refuses a topic that only a service may change.

@@ -74,10 +74,14 @@ impl<T: Reply> PushReceiver<T> {
         let opening = queues.change_address(match queues.origin(&queues.env.image()) {
             Some(origin) => AddressChange::OpenFrom(channel.address(slot), origin),
             None => AddressChange::Open(channel.address(slot)),
-        })?;
-        table.next_slot += 1;
-        table.senders.insert(slot, PushSender { messages: sender, unread: Arc::clone(&unread) });
+        });
+        if opening.is_ok() {
+            table.next_slot += 1;
+            table.senders.insert(slot, PushSender { messages: sender, unread: Arc::clone(&unread) });
+        }
         drop(table);
+        queues.send_changes(partition);
+        let opening = opening?;
 
         if slot == 0 {
             let poller =
@@ -107,7 +111,10 @@ impl<T: Reply> PushReceiver<T> {
         let end = || self.unread.end.get().cloned().unwrap_or_else(Error::stopped);
         let message = self.messages.recv().await.ok_or_else(end)?;
         self.unread.bytes.fetch_sub(weight(&message), Ordering::Relaxed);
-        let push = BUFFER.with_borrow_mut(|buffer| T::decode(&message, buffer));
+        // The program's `Deserialize` may call a service, which needs the buffer too.
+        let mut buffer = BUFFER.take();
+        let push = T::decode(&message, &mut buffer);
+        BUFFER.set(buffer);
         push.ok_or_else(|| self.channel.error(ErrorKind::Invalid, "a push is not of this handle's type"))
     }
 
@@ -158,12 +165,13 @@ impl ReceiverChannel {
     }
 
     fn close(&self, slot: u64) {
-        if let Some(mut table) = self.table()
-            && table.senders.remove(&slot).is_some()
-        {
-            // The poller keeps the queues alive, and hears of a failure.
-            drop(self.queues.change_address(AddressChange::Close(self.address(slot))));
-        }
+        let Some(mut table) = self.table() else { return };
+        // Dropping the sender wakes the receiver, so it outlives the lock.
+        let Some(_sender) = table.senders.remove(&slot) else { return };
+        // The poller keeps the queues alive, and hears of a failure.
+        let _closing = self.queues.change_address(AddressChange::Close(self.address(slot)));
+        drop(table);
+        self.queues.send_changes(self.partition);
     }
 
     fn deliver(&self, slot: u64, message: &Bytes) {
@@ -207,10 +215,10 @@ impl ChannelPoller {
     async fn run(mut self, opening: Answering<u64>) {
         self.end = match opening.await {
             Ok(opened_at) => self.poll_from(opened_at).await,
-            Err(error) if error.kind() == ErrorKind::Invalid => Error::new(
-                error.kind(),
-                format!("cannot open an address, which needs feature level 12: {error}"),
-            ),
+            Err(error) if error.kind() == ErrorKind::Invalid => {
+                let why = format!("cannot open an address, which needs feature level 12: {error}");
+                error.reworded(why)
+            }
             Err(error) => error,
         };
     }

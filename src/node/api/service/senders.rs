@@ -27,7 +27,8 @@ pub(super) struct PushSender {
 /// A handle's current channel at one partition. It ends with its last address, as it does in the service's state.
 #[derive(Default)]
 pub(super) struct ChannelSlot {
-    /// Changes are sent under this lock, so that the service sees them in the same order.
+    /// Changes are queued under this lock, so that the service sees them in the same order. They are sent after it, because
+    /// sending can end other calls and run their wakers.
     table: Mutex<ReceiverTable>,
     pub failed_changes: AtomicU64,
 }

@@ -23,6 +23,8 @@ use crate::metadata::image::Topic;
 
 const READ_BYTES: u32 = 128 << 10;
 const RETRY: Duration = Duration::from_millis(50);
+/// How long a subscriber's reads may hold back those of its other partitions.
+const HOLD_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// An offset that a subscriber waits for.
 #[derive(Clone, Copy)]
@@ -66,6 +68,8 @@ pub(super) struct CatchUpReader {
     inbox: Arc<ResponseInbox>,
     signal: Arc<ReaderWaker>,
     partitions: BTreeMap<u32, PartitionReads>,
+    /// Ends within [`HOLD_TIMEOUT`] of each call of `want`.
+    hold_timer: Option<Timer>,
 }
 
 impl CatchUpReader {
@@ -80,6 +84,7 @@ impl CatchUpReader {
             inbox,
             signal,
             partitions: BTreeMap::new(),
+            hold_timer: None,
         }
     }
 
@@ -91,11 +96,24 @@ impl CatchUpReader {
     }
 
     pub fn want(&mut self, partition: u32, wanted: WantedOffset) {
+        if self.hold_timer.is_none() {
+            let signal = Arc::clone(&self.signal);
+            self.hold_timer = Some(self.env.after(HOLD_TIMEOUT, move || signal.0.wake()));
+        }
         let reads = self.partitions.entry(partition).or_default();
         reads.wanted.push_back(wanted);
         if matches!(reads.state, ReadState::Idle) {
             self.read(partition);
         }
+    }
+
+    /// Returns the subscribers that wait for a read, if the time to hold back their other reads is over. Call it after
+    /// [`Self::poll`].
+    pub fn poll_overdue(&mut self) -> Vec<u64> {
+        if self.hold_timer.take_if(|timer| timer.at() <= self.env.now()).is_none() {
+            return Vec::new();
+        }
+        self.partitions.values().flat_map(|reads| &reads.wanted).map(|wanted| wanted.subscriber).collect()
     }
 
     pub fn forget(&mut self, partition: u32, is_given_up: impl Fn(&WantedOffset) -> bool) {

@@ -10,10 +10,11 @@ use std::task::{Context, Poll, Waker};
 
 use highwater_shards::ids::{Map, TopicId};
 
-use super::cache::{RecordSpan, SpanCache, SpanMatch};
+use super::cache::{CacheRole, RecordSpan, SpanCache, SpanMatch};
 use super::catch_up::{CatchUpRead, CatchUpReader, WantedOffset};
+use super::deferred::DeferredWork;
 use super::keys::KeyIndex;
-use super::subscriber::{FeedSubscriber, RecordLookup};
+use super::subscriber::{FeedSubscriber, FoundRecord, RecordLookup};
 use super::tail::{TailEvent, TailReaders, TailShare};
 use super::{KeyFilter, SharedRecord, SubscriberOutput, Subscription};
 use crate::api::Records;
@@ -60,16 +61,28 @@ pub(in crate::api) struct TopicFeeds {
     tails: Arc<TailReaders>,
     caches: Rc<RefCell<SpanCaches>>,
     by_topic: RefCell<BTreeMap<TopicId, Weak<RefCell<TopicFeed>>>>,
+    deferred: Rc<DeferredWork>,
     /// Has [`Self::poll`] called.
     waker: Waker,
 }
 
 impl TopicFeeds {
     pub fn new(tails: &Arc<TailReaders>, bytes_max: usize, waker: Waker) -> Self {
-        let cache = || SpanCache::new(CACHE_BYTES_MAX.min(bytes_max / 2));
-        let caches = Rc::new(RefCell::new(SpanCaches { recent: cache(), older: cache() }));
+        let deferred = Rc::<DeferredWork>::default();
+        let cache = |role| SpanCache::new(role, CACHE_BYTES_MAX.min(bytes_max / 2), Rc::clone(&deferred));
+        let caches = Rc::new(RefCell::new(SpanCaches {
+            recent: cache(CacheRole::Tail),
+            older: cache(CacheRole::CatchUp),
+        }));
         let filter_memory = Rc::new(FilterMemory { bytes: Cell::new(0), bytes_max: bytes_max / 2 });
-        Self { filter_memory, tails: Arc::clone(tails), caches, by_topic: RefCell::default(), waker }
+        Self {
+            filter_memory,
+            tails: Arc::clone(tails),
+            caches,
+            by_topic: RefCell::default(),
+            deferred,
+            waker,
+        }
     }
 
     pub async fn subscribe(
@@ -79,9 +92,9 @@ impl TopicFeeds {
         output: Weak<impl SubscriberOutput + 'static>,
     ) -> Result<Subscription> {
         let feed = self.feed(env, topic)?;
-        let id = feed.borrow_mut().add();
-        let mut subscription = Subscription { feed, id, output };
-        poll_fn(|cx| subscription.feed.borrow_mut().poll_begun(id, cx)).await?;
+        let id = feed.borrow_mut().add(Rc::clone(&self.deferred));
+        let mut subscription = Subscription { feed, id, output, deferred: Rc::clone(&self.deferred) };
+        poll_fn(|cx| subscription.with_feed(|feed| feed.poll_begun(id, cx))).await?;
         subscription.set_filters([KeyFilter::Prefix(Vec::new())]);
         Ok(subscription)
     }
@@ -96,6 +109,7 @@ impl TopicFeeds {
             topic: topic.id,
             tail: self.tails.join(env, topic),
             catch_up: CatchUpReader::new(env, topic),
+            subscriber_reads_max: 1,
             caches: Rc::clone(&self.caches),
             filter_memory: Rc::clone(&self.filter_memory),
             ends: Vec::new(),
@@ -112,6 +126,7 @@ impl TopicFeeds {
         self.by_topic
             .borrow_mut()
             .retain(|_, feed| feed.upgrade().is_some_and(|feed| feed.borrow_mut().poll(&self.waker)));
+        self.deferred.run();
     }
 
     pub fn reads(&self) -> [(&'static str, u64); 2] {
@@ -124,6 +139,8 @@ pub(super) struct TopicFeed {
     topic: TopicId,
     tail: TailShare,
     catch_up: CatchUpReader,
+    /// How many partitions one subscriber has read at once. It follows the size of the reads, and at most doubles with each.
+    subscriber_reads_max: usize,
     caches: Rc<RefCell<SpanCaches>>,
     filter_memory: Rc<FilterMemory>,
     /// How far the tail has come in each partition. Empty until it has begun.
@@ -136,19 +153,21 @@ pub(super) struct TopicFeed {
 const KNOWN: &str = "a subscriber stays as long as its subscription";
 
 impl TopicFeed {
-    fn add(&mut self) -> u64 {
+    fn add(&mut self, deferred: Rc<DeferredWork>) -> u64 {
         self.last_id += 1;
-        self.subscribers.insert(self.last_id, FeedSubscriber::default());
+        self.subscribers.insert(self.last_id, FeedSubscriber::new(deferred));
         self.last_id
     }
 
-    pub fn remove(&mut self, id: u64) {
+    /// Returns the subscriber's waker, which must not be dropped here.
+    pub fn remove(&mut self, id: u64) -> Option<Waker> {
         let subscriber = self.subscribers.remove(&id).expect(KNOWN);
         subscriber.filters.iter().for_each(|filter| self.index.remove(filter, id));
         self.filter_memory.exchange(&subscriber.filters, &[]);
         for partition in subscriber.awaited.into_iter().chain(subscriber.lookup.map(|of| of.partition)) {
             self.catch_up.forget(partition, |wanted| wanted.subscriber == id);
         }
+        subscriber.waker
     }
 
     /// Takes what has been read. Returns whether the feed goes on.
@@ -157,6 +176,9 @@ impl TopicFeed {
         if let Some(read) = self.catch_up.poll(waker, &self.ends) {
             self.on_log_read(read);
             waker.wake_by_ref();
+        }
+        for id in self.catch_up.poll_overdue() {
+            self.subscribers.get_mut(&id).expect(KNOWN).on_overdue();
         }
         for _ in 0..READS_MAX {
             let Poll::Ready(event) = self.tail.events.poll_recv(&mut Context::from_waker(waker)) else {
@@ -183,14 +205,20 @@ impl TopicFeed {
     }
 
     fn on_log_read(&mut self, CatchUpRead { partition, span, served }: CatchUpRead) {
-        let error = span.map(|span| self.caches.borrow_mut().older.insert(self.topic, partition, span)).err();
+        let keep = |span: RecordSpan| {
+            let mut caches = self.caches.borrow_mut();
+            self.subscriber_reads_max =
+                caches.older.subscriber_share(&span).min(2 * self.subscriber_reads_max);
+            caches.older.insert(self.topic, partition, span);
+        };
+        let error = span.map(keep).err();
         for WantedOffset { offset, subscriber, is_lookup } in served {
             let subscriber = self.subscribers.get_mut(&subscriber).expect(KNOWN);
             if is_lookup {
                 subscriber.lookup =
                     error.clone().map(|error| RecordLookup { partition, offset, error: Some(error) });
             } else {
-                subscriber.awaited.retain(|awaited| *awaited != partition);
+                subscriber.on_read(partition);
                 subscriber.error = subscriber.error.take().or_else(|| error.clone());
             }
             subscriber.wake();
@@ -278,6 +306,10 @@ impl TopicFeed {
         (subscriber.rank, subscriber.heads) = (Some(rank), Vec::new());
     }
 
+    pub fn set_head(&mut self, id: u64, record: &SharedRecord, rank: i64) {
+        self.subscribers.get_mut(&id).expect(KNOWN).set_head(record, rank);
+    }
+
     pub fn positions(&self, id: u64) -> Vec<u64> {
         let unread = &self.subscribers[&id].unread;
         let position = |index: usize| {
@@ -295,7 +327,7 @@ impl TopicFeed {
         (0..).zip(&self.ends).for_each(|(partition, end)| subscriber.add_unread(partition, 0..*end));
     }
 
-    pub fn poll_next(&mut self, id: u64, cx: &Context<'_>) -> Poll<Result<SharedRecord>> {
+    pub fn poll_next(&mut self, id: u64, cx: &Context<'_>) -> Poll<Result<FoundRecord>> {
         let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);
         // Looking at a few filters is cheaper than the index.
         let has_few = subscriber.filters.len() <= 8;
@@ -307,6 +339,7 @@ impl TopicFeed {
         let mut caches = self.caches.borrow_mut();
         let next = subscriber.poll_next(
             cx,
+            self.subscriber_reads_max,
             &mut |partition, offsets| caches.find((self.topic, partition), offsets, &matches),
             &mut |partition, offset| {
                 self.catch_up.want(partition, WantedOffset { offset, subscriber: id, is_lookup: false })

@@ -9,6 +9,8 @@ use std::task::{Context, Wake, Waker};
 
 use futures_util::future::BoxFuture;
 
+use crate::api::pacing;
+
 /// Gets a poll that is due, and runs it at once or has another thread run it.
 type Dispatch = Box<dyn Fn(DuePoll) + Send + Sync>;
 
@@ -42,7 +44,10 @@ impl DuePoll {
             && let Ok(mut future) = task.future.try_lock()
         {
             task.is_woken.swap(false, Ordering::SeqCst);
-            future.take_if(|future| future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
+            // A session that happens to wake the task must not hold it back.
+            pacing::with_output(None, || {
+                future.take_if(|future| future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
+            });
             drop(future);
             fence(Ordering::SeqCst);
         }

@@ -6,6 +6,7 @@
 
 mod cache;
 mod catch_up;
+mod deferred;
 mod feed;
 mod inline_task;
 mod keys;
@@ -17,12 +18,14 @@ use std::cell::RefCell;
 use std::fmt;
 use std::future::poll_fn;
 use std::rc::{Rc, Weak};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
+use self::deferred::DeferredWork;
 use self::feed::TopicFeed;
 pub(super) use self::feed::TopicFeeds;
 pub use self::keys::KeyFilter;
 pub use self::shared_record::SharedRecord;
+use self::subscriber::FoundRecord;
 pub(super) use self::tail::TailReaders;
 use crate::handle::Result;
 
@@ -42,6 +45,7 @@ pub struct Subscription {
     feed: Rc<RefCell<TopicFeed>>,
     id: u64,
     output: Weak<dyn SubscriberOutput>,
+    deferred: Rc<DeferredWork>,
 }
 
 impl fmt::Debug for Subscription {
@@ -51,11 +55,17 @@ impl fmt::Debug for Subscription {
 }
 
 impl Subscription {
+    fn with_feed<T>(&self, change: impl FnOnce(&mut TopicFeed) -> T) -> T {
+        let outcome = change(&mut self.feed.borrow_mut());
+        self.deferred.run();
+        outcome
+    }
+
     /// From the current positions on, takes only the records that one of `filters` matches. Others do not wake the
     /// session. A new subscription takes all.
     pub fn set_filters(&mut self, filters: impl IntoIterator<Item = KeyFilter>) {
         let filters = filters.into_iter().collect();
-        self.feed.borrow_mut().set_filters(self.id, filters);
+        self.with_feed(|feed| feed.set_filters(self.id, filters));
     }
 
     /// Adds one filter, without the cost of setting all anew.
@@ -63,19 +73,19 @@ impl Subscription {
     /// # Errors
     /// `Overloaded`, when the filters of this core's subscribers have used up their memory.
     pub fn add_filter(&mut self, filter: KeyFilter) -> Result<()> {
-        self.feed.borrow_mut().add_filter(self.id, filter)
+        self.with_feed(|feed| feed.add_filter(self.id, filter))
     }
 
     /// Removes a filter. One that was added twice has to be removed twice.
     pub fn remove_filter(&mut self, filter: &KeyFilter) {
-        self.feed.borrow_mut().remove_filter(self.id, filter);
+        self.with_feed(|feed| feed.remove_filter(self.id, filter));
     }
 
     /// Merges the partitions' unread records: of the next one in each, the one with the lowest `rank` comes first. With
     /// [`SharedRecord::timestamp_ms`], a backlog comes in the order of time. Each partition keeps its own order, and one
     /// whose backlog cannot be read holds up the others.
     pub fn merge_by(&mut self, rank: fn(&SharedRecord) -> i64) {
-        self.feed.borrow_mut().merge_by(self.id, rank);
+        self.with_feed(|feed| feed.merge_by(self.id, rank));
     }
 
     /// Returns the next record of any partition. Giving up the wait loses none. While the session has no room, this
@@ -91,7 +101,16 @@ impl Subscription {
             if self.output.upgrade().is_some_and(|output| output.poll_written(cx).is_pending()) {
                 return Poll::Pending;
             }
-            self.feed.borrow_mut().poll_next(self.id, cx)
+            loop {
+                match ready!(self.with_feed(|feed| feed.poll_next(self.id, cx))) {
+                    Ok(FoundRecord::Next(record)) => return Poll::Ready(Ok(record)),
+                    Ok(FoundRecord::Unranked(record, rank_of)) => {
+                        let rank = rank_of(&record);
+                        self.with_feed(|feed| feed.set_head(self.id, &record, rank));
+                    }
+                    Err(error) => return Poll::Ready(Err(error)),
+                }
+            }
         })
         .await
     }
@@ -102,7 +121,7 @@ impl Subscription {
     /// When there is no such partition, the record is damaged, or as `Invalid` if it is not committed yet. The
     /// subscription goes on after these. It also fails when the topic was deleted, or the engine has stopped.
     pub async fn record_at(&mut self, partition: u32, offset: u64) -> Result<Option<SharedRecord>> {
-        poll_fn(|cx| self.feed.borrow_mut().poll_record(self.id, partition, offset, cx)).await
+        poll_fn(|cx| self.with_feed(|feed| feed.poll_record(self.id, partition, offset, cx))).await
     }
 
     /// Returns for each partition the offset before which every record has been taken or filtered out.
@@ -112,7 +131,7 @@ impl Subscription {
 
     /// Goes on at earlier [`Self::positions`], also those of another node. Partitions beyond them are read from the start.
     pub fn seek(&mut self, positions: &[u64]) {
-        self.feed.borrow_mut().seek(self.id, positions);
+        self.with_feed(|feed| feed.seek(self.id, positions));
     }
 
     /// Returns how far this core has seen each partition. A record that is published from now on comes there or later.
@@ -123,6 +142,6 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.feed.borrow_mut().remove(self.id);
+        drop(self.with_feed(|feed| feed.remove(self.id)));
     }
 }

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use super::cache::SpanMatch;
+use super::deferred::DeferredWork;
 use super::{KeyFilter, SharedRecord};
 use crate::handle::{Error, Result};
 
@@ -13,6 +15,12 @@ pub(super) struct RecordLookup {
     pub partition: u32,
     pub offset: u64,
     pub error: Option<Error>,
+}
+
+pub(super) enum FoundRecord {
+    Next(SharedRecord),
+    /// The next record of a partition, whose rank a merge needs. The program's function must run outside of the feed.
+    Unranked(SharedRecord, fn(&SharedRecord) -> i64),
 }
 
 #[derive(Default)]
@@ -29,14 +37,21 @@ pub(super) struct FeedSubscriber {
     pub heads: Vec<Option<(u64, i64)>>,
     /// The partitions of which it waits for a read of the log.
     pub awaited: Vec<u32>,
+    /// How many of those reads are not overdue. `timely_reads <= awaited.len()`
+    timely_reads: usize,
     pub lookup: Option<RecordLookup>,
     /// The losses of which it has yet to hear, by partition.
     truncations: BTreeMap<u32, Error>,
-    waker: Option<Waker>,
+    pub waker: Option<Waker>,
+    deferred: Rc<DeferredWork>,
     pub error: Option<Error>,
 }
 
 impl FeedSubscriber {
+    pub fn new(deferred: Rc<DeferredWork>) -> Self {
+        Self { deferred, ..Self::default() }
+    }
+
     pub fn add_unread(&mut self, partition: u32, offsets: Range<u64>) {
         let index = partition as usize;
         self.unread.resize(self.unread.len().max(index + 1), 0..0);
@@ -50,15 +65,30 @@ impl FeedSubscriber {
     }
 
     pub fn wake(&mut self) {
-        self.waker.take().into_iter().for_each(Waker::wake);
+        self.waker.take().into_iter().for_each(|waker| self.deferred.wake(waker));
     }
 
     pub fn wait<T>(&mut self, cx: &Context<'_>) -> Poll<Result<T>> {
         if let Some(error) = &self.error {
             return Poll::Ready(Err(error.clone()));
         }
-        self.waker.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        if let Some(replaced) = self.waker.take_if(|known| !known.will_wake(cx.waker())) {
+            self.deferred.discard(replaced);
+        }
+        self.waker.get_or_insert_with(|| cx.waker().clone());
         Poll::Pending
+    }
+
+    pub fn on_read(&mut self, partition: u32) {
+        self.awaited.retain(|awaited| *awaited != partition);
+        self.timely_reads = self.timely_reads.saturating_sub(1);
+    }
+
+    /// Lets the other partitions be read, since one may be offline.
+    pub fn on_overdue(&mut self) {
+        if std::mem::take(&mut self.timely_reads) > 0 {
+            self.wake();
+        }
     }
 
     pub fn on_truncated(&mut self, partition: u32, end: u64, error: Error) {
@@ -68,19 +98,21 @@ impl FeedSubscriber {
                 self.due.retain(|due| *due != partition);
             }
         }
-        self.awaited.retain(|awaited| *awaited != partition);
+        self.on_read(partition);
         self.heads.clear();
         self.truncations.insert(partition, error);
         self.wake();
     }
 
-    /// `find` looks in the caches, and `want` asks for what they lack.
+    /// `find` looks in the caches, and `want` asks for what they lack. Up to `reads_max` partitions are read at once: more
+    /// would push each other out of the cache before their turns.
     pub fn poll_next(
         &mut self,
         cx: &Context<'_>,
+        reads_max: usize,
         find: &mut impl FnMut(u32, &Range<u64>) -> Option<SpanMatch>,
         want: &mut impl FnMut(u32, u64),
-    ) -> Poll<Result<SharedRecord>> {
+    ) -> Poll<Result<FoundRecord>> {
         if let Some((_, truncation)) = self.truncations.pop_first() {
             return Poll::Ready(Err(truncation));
         }
@@ -97,7 +129,9 @@ impl FeedSubscriber {
             }
             let unread = &mut self.unread[partition as usize];
             let Some(SpanMatch { record, span_end }) = find(partition, unread) else {
-                if self.error.is_none() && !self.awaited.contains(&partition) {
+                if self.error.is_none() && self.timely_reads < reads_max && !self.awaited.contains(&partition)
+                {
+                    self.timely_reads += 1;
                     self.awaited.push(partition);
                     want(partition, unread.start);
                 }
@@ -110,9 +144,7 @@ impl FeedSubscriber {
                 && (!is_ranked || record.offset() != unread.start)
             {
                 unread.start = record.offset();
-                self.heads.resize(self.unread.len(), None);
-                self.heads[partition as usize] = Some((record.offset(), rank(record)));
-                continue;
+                return Poll::Ready(Ok(FoundRecord::Unranked(record.clone(), rank)));
             }
             unread.start = record.as_ref().map_or(span_end.min(unread.end), |record| record.offset() + 1);
             if unread.start == unread.end {
@@ -121,10 +153,16 @@ impl FeedSubscriber {
                 self.due.rotate_left(1);
             }
             if let Some(record) = record {
-                return Poll::Ready(Ok(record));
+                return Poll::Ready(Ok(FoundRecord::Next(record)));
             }
         }
         self.wait(cx)
+    }
+
+    pub fn set_head(&mut self, record: &SharedRecord, rank: i64) {
+        let index = record.partition() as usize;
+        self.heads.resize(self.heads.len().max(index + 1), None);
+        self.heads[index] = Some((record.offset(), rank));
     }
 
     /// Returns the rank of the partition's next record, if that is known.

@@ -73,6 +73,12 @@ impl<T> CommitLine<T> {
         })
     }
 
+    /// Returns the number of commits that have not ended.
+    pub fn unfinished(&self) -> usize {
+        let state = self.lock();
+        state.waiting.len() + usize::from(state.is_writing)
+    }
+
     /// Takes no more commits.
     pub fn close(&self) {
         self.lock().is_closed = true;

@@ -19,7 +19,7 @@ use super::group::Group;
 use super::handle_env::HandleEnv;
 use super::record::{Record, Records};
 use super::rights::HandleRights;
-use crate::handle::{Error, ErrorKind, Pending, Result};
+use crate::handle::{Error, ErrorKind, Pending, Reason, Result};
 use crate::metadata::image::Topic;
 use crate::metadata::security::acl::{Operation, Resource};
 
@@ -54,6 +54,9 @@ impl Transaction {
         let (topics, content, turn, line) = Default::default();
         let handle = Self { env: Arc::clone(env), rights, topics, content, turn, line };
         let mut writer = TransactionWriter::new(env, id, &handle.line);
+        if let Err(stopped) = env.stop.register(&writer.accepted) {
+            return Pending::ready(Err(stopped));
+        }
         let until = env.now() + COMMIT_TIMEOUT;
         env.spawn(async move {
             // Unless somebody gets the handle, it is dropped here, which ends the writer.
@@ -61,6 +64,20 @@ impl Transaction {
             writer.run().await;
         });
         opened
+    }
+
+    /// Asks for the metadata of `topic`, so that the first [`Self::publish`] of a `Remote` does not block for it.
+    ///
+    /// # Errors
+    /// When there is no such topic, or the user may not write it.
+    pub async fn add_topic(&mut self, topic: &str) -> Result<()> {
+        self.rights.check(&self.env, Operation::Write, Resource::Topic(topic))?;
+        self.env.load_topic(topic).await?;
+        let image = self.env.image();
+        let found = image.topic(topic).ok_or_else(|| Error::no_topic(topic))?;
+        let open = || Arc::new(TopicWriter::new(found, &self.env));
+        self.topics.entry(Arc::clone(&found.name)).or_insert_with(open);
+        Ok(())
     }
 
     /// Adds a record for `topic`.
@@ -97,7 +114,9 @@ impl Transaction {
             let words = format!(
                 "a record of {len} bytes exceeds the `max.message.bytes` of `{topic}`, or the 32 MiB of a transaction"
             );
-            return Err(Error::new(ErrorKind::Invalid, words));
+            let fits_another = record.batch_bytes_min() <= batch_bytes_max && len <= BYTES_MAX;
+            let reason = if fits_another { Reason::TransactionFull } else { Reason::RecordTooLarge };
+            return Err(Error::new(ErrorKind::Invalid, words).because(reason));
         }
         let (_, batches) = self.content.batches.entry((found.id, index)).or_insert_with(|| {
             let open = || Arc::new(TopicWriter::new(found, &self.env));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{try_join, try_join_all};
+use futures_util::future::{BoxFuture, try_join, try_join_all};
 use highwater_shards::batch::{self, Attributes, BatchProducer, BatchWriter, HEADER_BYTES};
 use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence, TopicId};
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError};
@@ -20,7 +20,8 @@ use crate::api::coordinator::{Coordinator, CoordinatorFailure, REPLACED, REQUEST
 use crate::api::group::{Ending, TransactionInput};
 use crate::api::handle_env::HandleEnv;
 use crate::api::leader_calls::LeaderCalls;
-use crate::handle::{Error, ErrorKind, Outcome, Result};
+use crate::api::stop::{AcceptedWork, SharedOutcome};
+use crate::handle::{Error, ErrorKind, Outcome, Reason, Result};
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::kafka::messages::transactions::{
     EndTxnRequest, TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
@@ -60,10 +61,30 @@ struct Attempt {
     until: Instant,
 }
 
+/// The commits of one writer, as a stop sees them.
+pub(super) struct AcceptedCommits {
+    id: Arc<str>,
+    line: Arc<CommitLine<TransactionContent>>,
+    /// The first failure during the stop, or else success when the writer has ended.
+    outcome: SharedOutcome,
+}
+
+impl AcceptedWork for AcceptedCommits {
+    fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
+        self.line.close();
+        if self.line.unfinished() == 0 { Box::pin(async { Ok(()) }) } else { Box::pin(self.outcome.get()) }
+    }
+
+    fn abandon(&self) -> String {
+        format!("{} transactions of {:?} may or may not be committed", self.line.unfinished(), self.id)
+    }
+}
+
 pub(super) struct TransactionWriter {
     env: Arc<HandleEnv>,
     id: Arc<str>,
     line: Arc<CommitLine<TransactionContent>>,
+    pub accepted: Arc<AcceptedCommits>,
     /// The producer's id and epoch.
     producer: (i64, i16),
     /// Whether no transaction is open, and `producer` is current.
@@ -79,6 +100,11 @@ impl TransactionWriter {
             env: Arc::clone(env),
             id: id.into(),
             line: Arc::clone(line),
+            accepted: Arc::new(AcceptedCommits {
+                id: id.into(),
+                line: Arc::clone(line),
+                outcome: SharedOutcome::default(),
+            }),
             producer: (-1, -1),
             is_clean: false,
             coordinator: Coordinator::of_transactions(env, id),
@@ -99,6 +125,7 @@ impl TransactionWriter {
 
     /// Writes commits until the handle is dropped and none is left, or the engine stops.
     pub async fn run(mut self) {
+        let mut during_stop = Ok(());
         while let Ok(Some(commit)) = self.env.unless_stopped(self.line.next()).await {
             let QueuedCommit { content: TransactionContent { batches, mut inputs, .. }, until, done, .. } =
                 commit;
@@ -114,10 +141,17 @@ impl TransactionWriter {
             // Nobody may be waiting, here and below.
             let _ = done.send(outcome.clone());
             if let Err(error) = outcome {
-                let error = Error::new(error.kind(), format!("an earlier commit has failed: {error}"));
+                if self.env.stop.has_begun() {
+                    during_stop = during_stop.and(Err(error.clone()));
+                }
+                let words = format!("an earlier commit has failed: {error}");
+                let error = error.reworded(words).not_written();
                 behind.into_iter().for_each(|done| _ = done.send(Err(error.clone())));
                 self.abort(self.env.now() + ABORT_TIMEOUT).await;
             }
+        }
+        if self.line.unfinished() == 0 {
+            self.accepted.outcome.set(during_stop);
         }
     }
 
@@ -145,7 +179,7 @@ impl TransactionWriter {
         if let Err(error) = self.write(batches, inputs, until).await {
             // The program may end as soon as it hears of the failure.
             self.abort(until.min(self.env.now() + ABORT_TIMEOUT)).await;
-            return Err(Error::new(error.kind(), error.to_string()));
+            return Err(error.not_written());
         }
         let (transactional_id, (producer_id, producer_epoch)) = (self.id.to_string(), self.producer);
         let request = EndTxnRequest { transactional_id, producer_id, producer_epoch, committed: true };
@@ -188,6 +222,7 @@ impl Drop for TransactionWriter {
     fn drop(&mut self) {
         self.line.close();
         self.line.finish(true).into_iter().for_each(|done| _ = done.send(Err(Error::stopped())));
+        self.accepted.outcome.set(Err(Error::stopped()));
     }
 }
 
@@ -225,7 +260,7 @@ impl Attempt {
                         error.to_string()
                     };
                     let words = format!("transactional id {:?}: {}/{index}: {why}", self.id, topic.name);
-                    return Err(Error::new(Error::from(error).kind(), words));
+                    return Err(Error::from(error).reworded(words));
                 }
             }
         }
@@ -243,7 +278,7 @@ impl Attempt {
             );
             let answer = self
                 .env
-                .timeout(self.until.since(self.env.now()), topic.leaders.call(index, op, || ()))
+                .timeout(self.until.since(self.env.now()), topic.leaders.call(index, op, |_| ()))
                 .await;
             let error = match answer.transpose()?.flatten() {
                 Some(Answer::Appended(Ok(_))) => return Ok(None),
@@ -288,6 +323,9 @@ impl Attempt {
                 // The member is about to hear of its new epoch, or that it has lost the partitions.
                 Err(CoordinatorFailure::Passing(_) | CoordinatorFailure::StaleEpoch)
                     if self.env.now() < self.until => {}
+                Err(failure @ (CoordinatorFailure::Fenced | CoordinatorFailure::StaleEpoch)) => {
+                    return Err(coordinator.give_up(failure).because(Reason::PartitionLost));
+                }
                 Err(failure) => return Err(coordinator.give_up(failure)),
             }
         }

@@ -40,6 +40,7 @@ use self::members::MembershipDriver;
 pub use self::orders::Order;
 pub(in crate::runtime) use self::transport::PeersSetup;
 use super::NodeError;
+use super::core_mask::CoreMask;
 use crate::control::balancing::BalanceMode;
 use crate::control::forming::wire::JoinAnswer;
 use crate::control::forming::{
@@ -169,33 +170,22 @@ struct JoinedCluster {
     other_clusters: OtherClusters,
 }
 
-/// The control thread's CPU affinity: `to` is its pinned core, and `anywhere` is all cores that the process may use.
-#[derive(Clone)]
+/// The control thread's CPU affinity: `to` is its pinned core, and `helpers` is the mask of the threads that it starts.
+#[derive(Clone, Copy)]
 pub(in crate::runtime) struct ControlAffinity {
     pub to: Option<usize>,
-    pub anywhere: rustix::thread::CpuSet,
+    pub helpers: CoreMask,
 }
 
 impl ControlAffinity {
-    /// Unpins the control thread. Threads that it starts after this call may run on any core.
-    fn unpin(&self) {
-        if self.to.is_some() {
-            // If this is not allowed, such a thread shares the core of the control thread, which is slower but works.
-            let _ = rustix::thread::sched_setaffinity(None, &self.anywhere);
-        }
-    }
-
     /// Pins the calling thread to the CPU core chosen for the control thread, if any.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the CPU affinity.
-    pub fn hold(&self) -> Result<(), NodeError> {
-        let Some(core) = self.to else { return Ok(()) };
+    pub fn hold(&self) {
+        let Some(core) = self.to else { return };
         let mut set = rustix::thread::CpuSet::new();
         set.set(core);
-        rustix::thread::sched_setaffinity(None, &set).map_err(|e| {
-            NodeError::Resources(format!("the control core cannot be pinned to core {core}: {e}"))
-        })
+        if let Err(error) = rustix::thread::sched_setaffinity(None, &set) {
+            highwater_base::warn!(%error, "the control thread cannot be pinned to core {core}, so it runs unpinned");
+        }
     }
 }
 
@@ -545,7 +535,8 @@ impl ClusterDriver {
         let RaftStartParams { config, storage, gossip, incarnation } = start;
         let election_timeout = config.election_min;
         let is_new = storage.is_new();
-        self.pin.unpin();
+        // The log's thread inherits this mask.
+        self.pin.helpers.apply();
         let started = match &self.peers {
             Some(peers) => {
                 peers.set_cluster(cluster);
@@ -556,7 +547,7 @@ impl ClusterDriver {
             }
             None => Raft::start(config, storage, NoNetwork).await,
         };
-        self.pin.hold()?;
+        self.pin.hold();
         let (raft, events) = started?;
         let mut effects = vec![ClusterEffect::Input(control::Input::ClusterId(cluster.to_string().into()))];
         // Only founders create the log. Any other node gets it from the log's leader.

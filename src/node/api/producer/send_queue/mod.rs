@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,11 +15,11 @@ use highwater_shards::ids::{LeaderEpoch, ProducerEpoch, Sequence};
 use highwater_shards::mail::{Appended, PartitionError};
 use highwater_shards::time::Instant;
 
-use super::delivery::{BatchTicket, Delivery};
+use super::delivery::{BatchTicket, Delivery, Hold, Woken};
 use crate::api::coalescing::CoalescingWindow;
 use crate::api::handle_env::ProducerIdAndEpoch;
 use crate::api::record::Record;
-use crate::handle::{Error, ErrorKind, Outcome};
+use crate::handle::{Error, ErrorKind, Outcome, Reason};
 
 /// The log remembers so many batches of a producer.
 const IN_FLIGHT_MAX: usize = 5;
@@ -60,6 +61,13 @@ struct Batch {
     buffered_bytes: usize,
     /// When its newest record fails, if no quota has held the partition back.
     deadline: Instant,
+    records: u32,
+}
+
+impl Batch {
+    fn new(ticket: Arc<BatchTicket>, deadline: Instant) -> Self {
+        Self { ticket, buffered_bytes: 0, deadline, records: 0 }
+    }
 }
 
 #[derive(Debug)]
@@ -74,7 +82,6 @@ struct OpenBatch {
 struct SealedBatch {
     batch: Batch,
     bytes: Bytes,
-    records: u32,
     stage: Stage,
     /// Whether an attempt has ended without a clear answer, so that the records may be in the log.
     is_doubtful: bool,
@@ -123,13 +130,24 @@ pub(super) struct PartitionSendQueue {
     coalescing: CoalescingWindow,
     /// The size of the last sealed batch.
     usual_bytes: usize,
-    freed_bytes: usize,
-    /// The first error since the last call to `take_error`.
-    failed: Option<Error>,
+    hold: Arc<Hold>,
+    /// How much of the producer's buffer this partition takes.
+    buffered_bytes: usize,
+    pub ended: EndedRecords,
+}
+
+/// What the producer has to take over from a queue after each call.
+#[derive(Debug, Default)]
+pub(super) struct EndedRecords {
+    pub freed_bytes: usize,
+    /// The number of those that have failed, and the first one's error.
+    pub failed: u64,
+    pub error: Option<Error>,
+    pub woken: Woken,
 }
 
 impl PartitionSendQueue {
-    pub fn new(topic: &Arc<str>, index: u32, options: SendOptions) -> Self {
+    pub fn new(topic: &Arc<str>, index: u32, options: SendOptions, hold: &Arc<Hold>) -> Self {
         Self {
             topic: Arc::clone(topic),
             index,
@@ -152,8 +170,9 @@ impl PartitionSendQueue {
             lingers_until: None,
             coalescing: CoalescingWindow::default(),
             usual_bytes: 0,
-            freed_bytes: 0,
-            failed: None,
+            hold: Arc::clone(hold),
+            buffered_bytes: 0,
+            ended: EndedRecords::default(),
         }
     }
 
@@ -184,7 +203,7 @@ impl PartitionSendQueue {
             // A batch tends to be about as large as the one before it, and growing it would copy its records again.
             let before = self.open.back().map_or(self.usual_bytes, |last| last.writer.bytes());
             self.open.push_back(OpenBatch {
-                batch: Batch { ticket: BatchTicket::new(self.index), buffered_bytes: 0, deadline: called },
+                batch: Batch::new(BatchTicket::new(self.index, &self.hold), called),
                 writer: BatchWriter::with_capacity(
                     (len + before + before / 2).min(self.batch_bytes_max.max(len)),
                 ),
@@ -195,6 +214,8 @@ impl PartitionSendQueue {
         let OpenBatch { batch, writer, .. } = self.open.back_mut().expect("there is one now");
         let delivery = Delivery::new(&batch.ticket, writer.records());
         batch.buffered_bytes += len;
+        batch.records += 1;
+        self.buffered_bytes += len;
         let deadline = (called + linger + timeout).since(Instant::ZERO).saturating_sub(self.throttled);
         batch.deadline = Instant::ZERO + deadline;
         record.write(writer, now_ms);
@@ -206,6 +227,15 @@ impl PartitionSendQueue {
         self.coalescing.end() | self.lingers_until.take().is_some()
     }
 
+    /// Ends the coalescing, but not the linger.
+    pub fn end_hold(&mut self) {
+        self.coalescing.end();
+    }
+
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
+    }
+
     pub fn is_idle(&self) -> bool {
         self.open.is_empty() && self.sealed.is_empty()
     }
@@ -214,12 +244,16 @@ impl PartitionSendQueue {
         self.is_offline || (!self.sealed.is_empty() && self.moved_at + STALLED_AFTER <= now)
     }
 
-    /// Returns whether the next batch waits for further records. If so, `release` is called when somebody begins to wait
+    /// Returns whether the next batch waits for further records. If so, the [`Hold`] is released when somebody begins to wait
     /// for any batch, since the caller has then refilled its window. Else a window would split into five small batches.
-    pub fn holds(&self, now: Instant, release: impl Fn() + Clone + Send + Sync + 'static) -> bool {
+    pub fn holds(&self, now: Instant) -> bool {
+        if self.coalesces_until(now).is_none() {
+            return false;
+        }
+        self.hold.is_on.store(true, Ordering::SeqCst);
         let unanswered = self.sealed.iter().filter(|of| of.stage != Stage::Acknowledged);
         let mut batches = unanswered.map(|of| &of.batch).chain(self.open.iter().map(|of| &of.batch));
-        self.coalesces_until(now).is_some() && batches.all(|of| of.ticket.interest.hold(release.clone()))
+        batches.all(|of| !of.ticket.interest.is_awaited())
     }
 
     fn coalesces_until(&self, now: Instant) -> Option<Instant> {
@@ -269,13 +303,7 @@ impl PartitionSendQueue {
         }
         let producer = self.identity.map(|(id, epoch)| BatchProducer { id, epoch, base_sequence });
         let bytes = writer.finish_with(self.options.codec, producer);
-        self.sealed.push_back(SealedBatch {
-            batch,
-            bytes,
-            records,
-            stage: Stage::Unsent,
-            is_doubtful: false,
-        });
+        self.sealed.push_back(SealedBatch { batch, bytes, stage: Stage::Unsent, is_doubtful: false });
         Some(self.sealed.len() - 1)
     }
 
@@ -297,10 +325,11 @@ impl PartitionSendQueue {
                 self.coalescing.on_answered(
                     now,
                     &sealed.batch.ticket.interest,
-                    is_alone && sealed.records == 1,
+                    is_alone && sealed.batch.records == 1,
                 );
-                self.freed_bytes += sealed.batch.buffered_bytes;
-                sealed.batch.ticket.end(Ok(appended.base_offset.0));
+                self.buffered_bytes -= sealed.batch.buffered_bytes;
+                self.ended.freed_bytes += sealed.batch.buffered_bytes;
+                sealed.batch.ticket.end(Ok(appended.base_offset.0), &mut self.ended.woken);
             }
             Err(error) => {
                 sealed.stage = Stage::Refused(error);
@@ -357,16 +386,16 @@ impl PartitionSendQueue {
                 );
                 self.fail_first(Error::new(ErrorKind::NotAvailable, why));
             }
-            E::BatchTooLarge if first.records > 1 && !first.is_doubtful && !is_bound => {
+            E::BatchTooLarge if first.batch.records > 1 && !first.is_doubtful && !is_bound => {
                 let bytes = first.batch.buffered_bytes.min(self.batch_bytes_max);
                 self.batch_bytes_max = bytes / 2;
                 self.reopen(u32::MAX);
             }
             // The leader refuses a whole batch for one record. Halving finds that, and the others get through.
             E::KeyMissing | E::InvalidTimestamp | E::TimestampTooOld
-                if first.records > 1 && !first.is_doubtful && !is_bound =>
+                if first.batch.records > 1 && !first.is_doubtful && !is_bound =>
             {
-                self.reopen(first.records.div_ceil(2));
+                self.reopen(first.batch.records.div_ceil(2));
             }
             E::BatchTooLarge => self.fail_first(too_large(&self.topic, first.bytes.len())),
             E::Denied => self.fail_first(Error::denied(&self.topic)),
@@ -389,9 +418,11 @@ impl PartitionSendQueue {
     }
 
     fn fail(&mut self, batch: &Batch, error: Error) {
-        self.failed.get_or_insert_with(|| error.clone());
-        self.freed_bytes += batch.buffered_bytes;
-        batch.ticket.end(Err(error));
+        self.ended.error.get_or_insert_with(|| error.clone());
+        self.ended.failed += u64::from(batch.records);
+        self.buffered_bytes -= batch.buffered_bytes;
+        self.ended.freed_bytes += batch.buffered_bytes;
+        batch.ticket.end(Err(error), &mut self.ended.woken);
     }
 
     fn raise_epoch(&mut self) {
@@ -404,11 +435,8 @@ impl PartitionSendQueue {
     /// `records_max` records.
     fn reopen(&mut self, records_max: u32) {
         while let Some(sealed) = self.sealed.pop_back() {
-            for part in self
-                .split(&sealed, if self.sealed.is_empty() { records_max } else { u32::MAX })
-                .into_iter()
-                .rev()
-            {
+            let records_max = if self.sealed.is_empty() { records_max } else { u32::MAX };
+            for part in self.split(&sealed, records_max).into_iter().rev() {
                 self.open.push_front(part);
             }
         }
@@ -417,7 +445,7 @@ impl PartitionSendQueue {
 
     /// Writes the records of a batch into as many open ones as the size limit needs.
     fn split(
-        &self,
+        &mut self,
         SealedBatch { batch: whole, bytes, .. }: &SealedBatch,
         records_max: u32,
     ) -> Vec<OpenBatch> {
@@ -435,16 +463,17 @@ impl PartitionSendQueue {
                     || last.writer.bytes() + record.bytes() > self.batch_bytes_max
             };
             if parts.last().is_none_or(is_full) {
-                let ticket = BatchTicket::new(self.index);
+                let ticket = BatchTicket::new(self.index, &self.hold);
                 tickets.push((index, Arc::clone(&ticket)));
-                let batch = Batch { ticket, buffered_bytes: 0, deadline: whole.deadline };
+                let batch = Batch::new(ticket, whole.deadline);
                 parts.push(OpenBatch { batch, writer: BatchWriter::default(), takes_until: Instant::ZERO });
             }
             let last = parts.last_mut().expect("there is one now");
             last.batch.buffered_bytes += record.bytes();
+            last.batch.records += 1;
             record.write(&mut last.writer, 0);
         }
-        whole.ticket.split(tickets);
+        whole.ticket.split(tickets, &mut self.ended.woken);
         parts
     }
 
@@ -494,19 +523,9 @@ impl PartitionSendQueue {
         }
     }
 
-    /// Returns how much of the buffer has become free since the last call.
-    pub fn take_freed_bytes(&mut self) -> usize {
-        std::mem::take(&mut self.freed_bytes)
-    }
-
-    /// Returns the first error since the last call.
-    pub fn take_error(&mut self) -> Option<Error> {
-        self.failed.take()
-    }
-
     /// Returns deliveries that all end only when every record so far has.
     pub fn last(&self) -> impl Iterator<Item = Delivery> {
-        let sealed = self.sealed.iter().map(|of| (&of.batch, of.records));
+        let sealed = self.sealed.iter().map(|of| (&of.batch, of.batch.records));
         // Acknowledgements may come in any order.
         let open = self.open.iter().rev().take(IN_FLIGHT_MAX).map(|of| (&of.batch, of.writer.records()));
         sealed.chain(open).map(|(batch, records)| Delivery::new(&batch.ticket, records - 1))
@@ -517,7 +536,7 @@ pub(super) fn too_large(topic: &str, bytes: usize) -> Error {
     let why = format!(
         "a record of {bytes} bytes with its headers is larger than `{topic}` allows: raise its `max.message.bytes`"
     );
-    Error::new(ErrorKind::Invalid, why)
+    Error::new(ErrorKind::Invalid, why).because(Reason::RecordTooLarge)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ struct Rig {
 
 impl Rig {
     fn new(options: SendOptions) -> Self {
-        let mut queue = PartitionSendQueue::new(&"t".into(), 3, options);
+        let mut queue = PartitionSendQueue::new(&"t".into(), 3, options, &Arc::default());
         queue.set_limit(1000);
         queue.on_identity((ProducerId(7), ProducerEpoch(0)));
         Self { queue, now: Instant::ZERO, leader: LEADER }
@@ -96,16 +96,32 @@ fn a_caller_refills_its_window_in_one_batch_while_others_are_in_flight() {
     rig.pass(Duration::from_micros(200));
     rig.ack(2, 1);
     let (released, releases) = std::sync::mpsc::channel();
-    let release = move || released.send(()).unwrap();
+    rig.queue.hold.release.set(crate::api::coalescing::waker(move || released.send(()).unwrap())).unwrap();
     for _ in 0..3 {
         rig.push();
-        assert!(rig.queue.holds(rig.now, release.clone()));
+        assert!(rig.queue.holds(rig.now));
     }
     assert_eq!(rig.queue.poll_timeout(rig.now), Some(rig.now + Duration::from_micros(200)));
     assert!(second.wait_for(Duration::ZERO).is_none());
     assert_eq!(releases.try_iter().count(), 1);
-    assert!(!rig.queue.holds(rig.now, release));
+    assert!(!rig.queue.holds(rig.now));
     assert_eq!(rig.sent(), [(0, 3, 3)]);
+}
+
+#[test]
+fn a_wait_for_a_record_of_another_partition_ends_the_hold() {
+    let mut rig = Rig::known();
+    let [mut first, _second] = [rig.send(), rig.send()];
+    assert!(first.wait_for(Duration::ZERO).is_none());
+    rig.pass(Duration::from_micros(200));
+    rig.ack(2, 1);
+    let (released, releases) = std::sync::mpsc::channel();
+    rig.queue.hold.release.set(crate::api::coalescing::waker(move || released.send(()).unwrap())).unwrap();
+    rig.push();
+    assert!(rig.queue.holds(rig.now));
+    let mut other = PartitionSendQueue::new(&"t".into(), 4, SendOptions::default(), &rig.queue.hold);
+    assert!(other.push(&Record::new("x"), rig.now, 5).0.wait_for(Duration::ZERO).is_none());
+    assert_eq!(releases.try_iter().count(), 1);
 }
 
 #[test]
