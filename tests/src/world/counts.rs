@@ -94,6 +94,9 @@ counts! {
     handle_failovers,
     /// Programs that outlived their engine.
     programs_stopped,
+    /// Stops of programs that finished accepted work amid faults, and those that reported work as unfinished.
+    orderly_stops,
+    unfinished_stops,
     membership_changes,
     admin_requests_done,
     admin_requests_refused,

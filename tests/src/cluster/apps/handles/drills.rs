@@ -1,11 +1,11 @@
 //! Measures the handles of every program on a cluster that has no other faults: first while all is well, and then while
-//! a leader's host is silent.
+//! a leader's host is silent or a partition is offline.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{join, join_all, join3, try_join_all};
 use highwater::Result;
 use highwater::api::{Consumer, Group, GroupEvent, Producer, Record, Start, Transaction};
 use highwater_shards::ids::PartitionId;
@@ -18,6 +18,8 @@ use crate::cluster::apps::env::{MS, TaskEnv};
 use crate::net::node_id;
 
 const TOPIC: &str = "drill";
+/// The topic that has one partition offline.
+const HALF_OFFLINE: &str = "half-offline";
 const ROUNDS: usize = 5;
 /// How long the handles' timers stand still for one record at most.
 const HOLD_MAX: Duration = Duration::from_millis(400);
@@ -195,6 +197,30 @@ async fn silence(env: &Rc<TaskEnv>, programs: &Programs, mut probes: Vec<Probe>)
         env.check(took <= most, PROGRESS, || format!("{what} takes {took:?} after the new leader serves"));
     }
     env.counts().handle_failovers += 1;
+    env.bring_back(node).await;
+}
+
+/// Fills a producer's buffer with records for an offline partition. Those for another partition must get through.
+pub async fn beside_offline_partition(env: &Rc<TaskEnv>, programs: &Programs) {
+    let node = env.any_node();
+    let replicas = [(node + 1) % env.config.nodes, node].map(|node| vec![node_id(node)]);
+    env.create_on(HALF_OFFLINE, replicas.into(), &[("min.insync.replicas", "1")]).await;
+    env.take_down(node).await;
+    // The controller may have refused the topic, or the balancer may have moved the partition.
+    let leader = env.partitions(HALF_OFFLINE).first().and_then(|first| env.leader(*first));
+    if leader.is_some_and(|leader| leader != node) {
+        let (program, value) = (env.pick(&programs.all()), logs::value([0; 2], 0));
+        env.eventually(async || program.find(HALF_OFFLINE).await.ok_or(format!("{program} finds no topic")))
+            .await;
+        let publish = async {
+            let producer = program.handles.producer(HALF_OFFLINE).buffer_bytes(1000).open()?;
+            let publish_to = |partition| producer.publish(Record::new(&value).partition(partition));
+            let _stuck = [1; 40].map(publish_to);
+            try_join_all([0; 10].map(publish_to)).await
+        };
+        let outcome = program.wait("records beside an offline partition", publish).await;
+        outcome.err().iter().for_each(|error| program.expect("a record", error, &[]));
+    }
     env.bring_back(node).await;
 }
 

@@ -10,13 +10,14 @@ mod pipeline;
 mod process;
 mod program;
 mod programs;
+mod stops;
 mod streams;
 mod workers;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{join, join_all, join4};
 use highwater::metadata::command::Command;
 use highwater::metadata::quotas::{EntityType, Quota, QuotaChange, Rate};
 use highwater::metadata::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
@@ -25,6 +26,7 @@ pub use self::local::Local;
 use self::pipeline::Pipeline;
 pub use self::program::Program;
 use self::programs::Programs;
+use self::stops::Stops;
 use self::streams::{Stream, StreamKind};
 pub use self::workers::QUEUE_GROUP;
 use self::workers::Workers;
@@ -42,6 +44,7 @@ const LATENCY: &str = "handles: latency";
 const LIMITS: &str = "handles: limits";
 const MEMORY: &str = "handles: memory";
 const END: &str = "handles: end";
+const STOP: &str = "handles: stop";
 
 /// The topics whose leaders are deposed.
 pub const TOPICS: [&str; 4] =
@@ -53,6 +56,7 @@ pub struct HandleLoad {
     streams: Vec<Rc<Stream>>,
     pipeline: Option<Rc<Pipeline>>,
     workers: Option<Rc<Workers>>,
+    stops: Option<Rc<Stops>>,
 }
 
 impl HandleLoad {
@@ -68,7 +72,8 @@ impl HandleLoad {
         let streams = kinds.map(|(kind, _)| Stream::new(env, &programs, kind)).collect();
         let pipeline = env.chance(550).then(|| Pipeline::new(env, &programs));
         let workers = env.chance(350).then(|| Workers::new(env, &programs));
-        Self { env: Rc::clone(env), programs, streams, pipeline, workers }
+        let stops = (!env.config.apps.mirror && env.chance(600)).then(|| Stops::new(env, &programs));
+        Self { env: Rc::clone(env), programs, streams, pipeline, workers, stops }
     }
 
     pub async fn create(&self) {
@@ -82,6 +87,7 @@ impl HandleLoad {
         }
         join_all(self.pipeline.iter().map(|pipeline| pipeline.create())).await;
         join_all(self.workers.iter().map(|workers| workers.create())).await;
+        join_all(self.stops.iter().map(|stops| stops.create())).await;
         self.programs.start(None);
     }
 
@@ -95,10 +101,11 @@ impl HandleLoad {
         let has_faults = self.env.has_faults.get();
         let streams = self.streams.iter().filter(|stream| has_faults || stream.kind == StreamKind::Durable);
         let pipeline = self.pipeline.iter().filter(|_| has_faults || self.are_coordinators_replicated());
-        let clients = join3(
+        let clients = join4(
             join_all(streams.map(Stream::run)),
             join_all(pipeline.map(Pipeline::run)),
             join_all(self.workers.iter().map(Workers::run)),
+            join_all(self.stops.iter().map(Stops::run)),
         );
         join(clients, when(self.env.strikes(200), self.throttle())).await;
     }
@@ -120,7 +127,12 @@ impl HandleLoad {
 
     /// Checks the laws that are about time, on a cluster without other load or faults.
     pub async fn audit(&self) {
-        drills::run(&self.env, &self.programs, self.are_coordinators_replicated()).await;
+        let env = &self.env;
+        drills::run(env, &self.programs, self.are_coordinators_replicated()).await;
+        // Damage is within the budget only with three replicas.
+        let goes_offline = !env.config.apps.mirror && env.config.damage.is_none() && env.chance(300);
+        when(goes_offline, drills::beside_offline_partition(env, &self.programs)).await;
         self.programs.check_released().await;
+        join_all(self.stops.iter().map(Stops::audit)).await;
     }
 }

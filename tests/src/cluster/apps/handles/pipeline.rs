@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{Shared, join, join_all, join3};
 use highwater::api::{Group, GroupEvent, Record, Records, Transaction};
 use highwater::metadata::command::Edit;
 use highwater::{ErrorKind, Outcome, Pending, Result};
@@ -96,7 +96,7 @@ struct Biller {
     transaction: Transaction,
     /// The records that it has read and not billed.
     held: Vec<Records>,
-    commits: VecDeque<(usize, Pending<()>)>,
+    commits: VecDeque<(usize, Shared<Pending<()>>)>,
     /// How many more failures it ignores before it makes new handles.
     patience: u64,
 }
@@ -220,7 +220,12 @@ impl Pipeline {
             biller.transaction.consumed(&member.group, &records)?;
         }
         self.transactions.borrow_mut()[number] = Visibility::Unknown;
-        biller.commits.push_back((number, biller.transaction.commit()));
+        let commit = biller.transaction.commit().shared();
+        // A later commit waits for room, and a clone would keep its drop from cancelling it.
+        if biller.commits.len() < 2 {
+            member.program.watch("a transaction", commit.clone());
+        }
+        biller.commits.push_back((number, commit));
         Ok(())
     }
 
@@ -298,7 +303,8 @@ impl Pipeline {
             });
             self.read.borrow_mut()[index] = reached.max(next);
             let (pipeline, own, commit) =
-                (Rc::clone(&self), Rc::clone(&program), member.group.commit(&records));
+                (Rc::clone(&self), Rc::clone(&program), member.group.commit(&records).shared());
+            program.watch("a group's commit", commit.clone());
             waits.push(program.run(async move {
                 if own.wait("a group's commit", commit).await.is_ok() {
                     let committed = &mut pipeline.committed.borrow_mut()[index];

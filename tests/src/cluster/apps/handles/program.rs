@@ -1,5 +1,6 @@
 //! A program with handles, and the ways in which it waits for them.
 
+use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -7,10 +8,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use highwater::api::simulated::Handles;
-use highwater::{Error, ErrorKind};
+use highwater::{Error, ErrorKind, Result};
 use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
 use tokio::sync::oneshot;
@@ -22,10 +24,16 @@ use crate::cluster::apps::env::{MS, TaskEnv};
 /// How long a wait may last after the engine has stopped.
 pub const STOP_MAX: Duration = Duration::from_secs(1);
 
+/// What the handles have accepted, and its outcome.
+type AcceptedWork = (&'static str, LocalBoxFuture<'static, Result<()>>);
+
 pub struct Program {
     pub env: Rc<TaskEnv>,
     pub process: Rc<Process>,
     pub handles: Handles,
+    /// Whether an orderly stop has begun.
+    pub is_stopping: Cell<bool>,
+    pub accepted: RefCell<Vec<AcceptedWork>>,
 }
 
 impl fmt::Display for Program {
@@ -48,6 +56,19 @@ impl Program {
 
     pub fn is_loading(&self) -> bool {
         self.env.is_loading() && !self.has_stopped()
+    }
+
+    /// Notes work that an orderly stop has to finish. Nothing polls `outcome` before that stop.
+    pub fn watch<T: 'static>(&self, what: &'static str, outcome: impl Future<Output = Result<T>> + 'static) {
+        self.accepted.borrow_mut().push((what, async move { outcome.await.map(drop) }.boxed_local()));
+    }
+
+    /// Notes the beginning of an orderly stop, and returns the work that has not ended.
+    pub fn begin_stop(&self) -> Vec<AcceptedWork> {
+        self.is_stopping.set(true);
+        let mut open = self.accepted.take();
+        open.retain_mut(|(_, outcome)| outcome.as_mut().now_or_never().is_none());
+        open
     }
 
     /// Returns when the program's last pause ended.
@@ -112,11 +133,12 @@ impl Program {
         self.handles.image().topic(topic).map(|topic| topic.id)
     }
 
-    /// Checks that an error is one of `kinds`, or that the engine has stopped.
+    /// Checks that an error is one of `kinds`, or that a stop explains it.
     pub fn expect(&self, what: &str, error: &Error, kinds: &[ErrorKind]) {
         self.env.tell(|| format!("{what} of {self} fails: {error:?}"));
+        let is_ending = self.has_stopped() || self.is_stopping.get();
         let is_expected = kinds.contains(&error.kind())
-            || self.has_stopped() && (error.kind() == ErrorKind::Stopped || error.is_retriable())
+            || is_ending && (error.kind() == ErrorKind::Stopped || error.is_retriable())
             || self.env.config.damage.is_some() && error.kind() == ErrorKind::Damaged;
         self.env.check(is_expected, BEHAVIOUR, || format!("{what} of {self} fails with {error:?}"));
     }

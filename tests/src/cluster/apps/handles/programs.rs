@@ -44,8 +44,25 @@ impl Programs {
     /// Starts the program of a node, or without one the `Remote`.
     pub fn start(&self, on: Option<(usize, ProcessState)>) {
         let (process, handles) = Process::start(&self.env, &self.network, on);
-        let program = Program { env: Rc::clone(&self.env), process, handles };
+        let (is_stopping, accepted) = Default::default();
+        let program = Program { env: Rc::clone(&self.env), process, handles, is_stopping, accepted };
         self.running.borrow_mut().insert(program.process.node, Rc::new(program));
+    }
+
+    pub fn is_running(&self, program: &Rc<Program>) -> bool {
+        self.running.borrow().get(&program.process.node).is_some_and(|running| Rc::ptr_eq(running, program))
+    }
+
+    /// Ends a program and starts another in its place, unless it has gone down with its node.
+    pub fn restart(&self, program: &Rc<Program>) {
+        if !self.is_running(program) {
+            return;
+        }
+        self.stop_engine(&program.process);
+        let Some(node) = program.process.node else { return self.start(None) };
+        let state = *self.env.net.borrow().node(node);
+        self.start(Some((node, state)));
+        self.running.borrow()[&Some(node)].process.post(NodeEvent::Image(self.env.image_of(node)));
     }
 
     /// Returns what opens the links of a node's hosts.
@@ -72,11 +89,16 @@ impl Programs {
         self.network.on_down(node);
         self.of_hosts.borrow_mut().remove(&node).iter().for_each(|process| process.kill());
         let Some(program) = self.running.borrow_mut().remove(&Some(node)) else { return };
-        let (env, process) = (Rc::clone(&self.env), Rc::clone(&program.process));
-        if !env.chance(400) {
-            return process.kill();
+        if !self.env.chance(400) {
+            return program.process.kill();
         }
-        env.counts().programs_stopped += 1;
+        self.env.counts().programs_stopped += 1;
+        self.stop_engine(&program.process);
+    }
+
+    /// Stops the engine of a process, which dies a little later.
+    fn stop_engine(&self, process: &Rc<Process>) {
+        let (env, process) = (Rc::clone(&self.env), Rc::clone(process));
         process.stop();
         self.stopped.borrow_mut().push(Rc::clone(&process));
         self.env.spawn(None, async move {

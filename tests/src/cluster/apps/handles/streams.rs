@@ -12,7 +12,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, join3};
 use highwater::api::{Consumer, Placed, Producer, Record, Records, Start, simulated};
 use highwater::metadata::command::Command;
-use highwater::{ErrorKind, Outcome, Result};
+use highwater::{ErrorKind, Outcome, Reason, Result};
 use highwater_shards::ids::{PartitionId, TopicId};
 
 use super::logs::{self, LABEL_BYTES, Label};
@@ -168,9 +168,10 @@ impl Stream {
             }
         };
         join3(write, read, tick).await;
-        let (remote, topic) = (self.programs.remote(), env.partitions(self.kind.topic())[0].topic);
-        let finds = async || (remote.find(self.kind.topic()).await == Some(topic)).then_some(());
-        env.eventually(async || finds().await.ok_or(format!("{remote} does not find topic {topic}"))).await;
+        let topic = env.partitions(self.kind.topic())[0].topic;
+        let finds =
+            async || (self.programs.remote().find(self.kind.topic()).await == Some(topic)).then_some(());
+        env.eventually(async || finds().await.ok_or(format!("the remote does not find topic {topic}"))).await;
         for partition in env.partitions(self.kind.topic()) {
             let log = logs::committed(env, partition).await;
             self.check_producers(partition, &log);
@@ -262,14 +263,18 @@ impl Stream {
                 let (called, is_too_large) = (env.now(), value.len() + OVERHEAD_BYTES > self.bytes_max);
                 let outcome = match env.below(8) {
                     0 => match program.wait("room", producer.enqueue(record)).await {
-                        Ok(_) => {
+                        Ok(delivery) => {
+                            program.watch("a record", delivery);
                             dropped.push(id);
                             continue;
                         }
                         Err(error) => std::future::ready(Err(error)).boxed(),
                     },
                     1 => match producer.try_enqueue(record) {
-                        Ok(delivery) => delivery.boxed(),
+                        Ok(delivery) => {
+                            program.watch("a record", delivery.clone());
+                            delivery.boxed()
+                        }
                         Err(_) => {
                             self.sent.borrow_mut()[id].fate = Fate::NotWritten;
                             continue;
@@ -351,7 +356,7 @@ impl Stream {
         }
         let settings = record.by.expect("a producer has sent it");
         match error.kind() {
-            ErrorKind::Invalid => env.check(is_too_large, LIMITS, || {
+            _ if error.reason() == Some(Reason::RecordTooLarge) => env.check(is_too_large, LIMITS, || {
                 format!("{program}: record {id}, which fits, fails with {error:?}")
             }),
             ErrorKind::Unknown if env.image().topic_by_id(settings.topic).is_none() => {}
@@ -363,7 +368,9 @@ impl Stream {
     }
 
     async fn flush(&self, program: &Program, producer: &Producer, dropped: &mut Vec<usize>) {
-        let outcome = program.wait("a flush", producer.flush()).await;
+        // The flush of a clone must take no error away.
+        let flushes = join(producer.clone().flush(), producer.flush());
+        let (_, outcome) = program.wait("a flush", flushes).await;
         for id in dropped.drain(..).filter(|_| outcome.is_ok()) {
             self.sent.borrow_mut()[id].fate = Fate::Flushed;
         }
