@@ -3,12 +3,16 @@
 //! - `exchange`, an order book as a service with a protocol of its own
 //! - `hello`, the first program in the README
 //! - `broker`, a message service that runs as three processes, each of which embeds one node
+//! - `gateway` as processes; `gateway.rs` runs it in the test's own
 
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use crate::node::{Home, free_ports, wait_for, without_own_settings};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::node::{Home, PATIENCE, free_ports, wait_for, without_own_settings};
 
 /// Returns the path of the example's binary. Builds the binary if it is missing.
 fn example(name: &str) -> PathBuf {
@@ -64,6 +68,24 @@ fn a_broker_with_an_engine_inside_loses_nothing_when_one_of_three_dies() {
 }
 
 #[test]
+fn a_gateway_answers_a_line_and_stops_cleanly_on_sigterm() {
+    let (binary, home, port) = (example("gateway"), Home::new("gateway"), free_ports(9));
+    let mut gateways = [1, 2, 3].map(|id: u16| {
+        let arguments = [id.to_string(), port.to_string()];
+        Broker(Command::new(&binary).args(arguments).current_dir(&home.root).spawn().unwrap())
+    });
+    let mut client = wait_for("gateway 1 to serve", || TcpStream::connect(("127.0.0.1", port)).ok());
+    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.write_all(b"ada hello\n").unwrap();
+    let mut answers = BufReader::new(client).lines();
+    assert_eq!(answers.next().unwrap().unwrap(), "1 at 5 0");
+
+    kill_process(Pid::from_child(&gateways[0].0), Signal::TERM).unwrap();
+    assert!(answers.next().is_none(), "the gateway closes the connection");
+    assert!(wait_for("gateway 1 to end", || gateways[0].0.try_wait().unwrap()).success());
+}
+
+#[test]
 fn the_program_of_the_readme_runs_twice() {
     let (_, program) = include_str!("../../examples/hello.rs").split_once("\n\n").unwrap();
     assert!(include_str!("../../README.md").contains(program), "README.md shows examples/hello.rs");
@@ -88,7 +110,7 @@ fn the_exchange_pushes_and_emits_its_fills() {
     let mut node = Broker(
         Command::new(&binary).args(["serve", &orders]).arg(&file).stdout(Stdio::piped()).spawn().unwrap(),
     );
-    assert!(std::io::BufRead::lines(std::io::BufReader::new(node.0.stdout.take().unwrap())).next().is_some());
+    assert!(BufReader::new(node.0.stdout.take().unwrap()).lines().next().is_some());
     let trade = |order: &str| {
         let output = Command::new(&binary).args(["trade", &orders]).args(order.split(' ')).output().unwrap();
         assert!(output.status.success(), "{output:?}");

@@ -21,6 +21,7 @@ mod manual;
 mod network;
 mod node;
 mod partitions;
+mod programs;
 mod queues;
 mod records;
 #[path = "../released/mod.rs"]

@@ -26,6 +26,7 @@ mod descriptors;
 mod disk;
 mod embedded;
 mod failover;
+mod gateway;
 mod groups;
 mod handles;
 mod hosts;
@@ -45,6 +46,10 @@ mod own_files;
 mod partitions;
 mod peers;
 mod process;
+mod programs;
+// CI skips the top-level modules that the gate has, so these tests need one of their own.
+#[path = "programs/slow/mod.rs"]
+mod programs_slow;
 mod protocols;
 mod queues;
 mod quorum;
@@ -62,6 +67,7 @@ mod set_aside;
 mod shards;
 mod space;
 mod start;
+mod threads;
 mod tls;
 mod wall_clock;
 mod wire;

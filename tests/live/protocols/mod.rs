@@ -1,8 +1,11 @@
 //! Protocols on the cores of a node inside of the test process. `clients/mqtt.py` has a whole broker on them.
 
 mod connections;
+mod consumers;
 mod handles;
 mod limits;
+mod reentry;
+mod replays;
 mod subscriptions;
 
 use std::io::{Read, Write};

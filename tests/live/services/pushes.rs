@@ -1,6 +1,9 @@
 //! Pushes, lookups, rich emits and gauges, with a service that keeps a list of subscribers.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use highwater::service::{Address, Emit, Lookup, LookupFn, PushReceiver, Pushing};
@@ -134,6 +137,27 @@ fn ten_thousand_addresses_share_a_connection_and_a_slow_one_is_cut_off() {
     assert_eq!(last.wait(), Ok(7));
     engine.stop().unwrap();
     assert_eq!(last.wait().unwrap_err().kind(), ErrorKind::Stopped);
+}
+
+#[test]
+fn the_waker_of_a_dropped_receiver_may_open_another() {
+    struct Opener(ServiceHandle<Room>, mpsc::Sender<PushReceiver<u64>>);
+
+    impl Wake for Opener {
+        fn wake(self: Arc<Self>) {
+            self.1.send(join(&self.0)).unwrap();
+        }
+    }
+
+    let home = Home::new("service-waker");
+    let engine = Engine::start(with_room::<1>(config(&home, ""))).unwrap();
+    let room = engine.service::<Room>("sums").unwrap();
+    let (mut first, (sender, opened)) = (join(&room), mpsc::channel());
+    let waker = Waker::from(Arc::new(Opener(room.clone(), sender)));
+    assert!(pin!(first.next()).poll(&mut Context::from_waker(&waker)).is_pending());
+    std::thread::spawn(move || drop(first));
+    let second = opened.recv_timeout(crate::node::PATIENCE).unwrap();
+    assert_eq!(members(&room), [second.address()]);
 }
 
 #[test]

@@ -1,0 +1,9 @@
+//! The public API as a program uses it: stops, errors, wakers and async runtimes. `slow/` has the tests with several
+//! nodes.
+
+mod conveniences;
+mod findings;
+mod reasons;
+pub mod rig;
+mod send;
+mod stop;
