@@ -30,10 +30,10 @@ pub const OUTPUT: &str = "upper";
 /// How many lines of one client may be unanswered.
 const LINES_MAX: usize = 1000;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long a stop waits for the clients to take their answers, and then for the engine's handles.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a stop waits for the engine's handles.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a client has to close its end of the connection.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the loopback address of gateway `id`: the first gets `port`, the second `port + 1`, and so on.
 pub fn address(port: u16, id: u16) -> SocketAddr {
@@ -90,13 +90,15 @@ async fn serve(engine: &Engine, id: NodeId, address: SocketAddr, stop: impl Futu
     };
 
     drop((listener, running));
-    if timeout(STOP_TIMEOUT, clients.join_all()).await.is_err() {
-        eprintln!("some clients have not got all their answers");
-    }
     let ended = match ended_early {
         Some(ended) => ended,
         None => worker.await,
     };
+    // The stop ends each delivery within its time limit, so each line gets its answer. `run` reports the outcome.
+    let _ = engine.close().await;
+    timeout(2 * CLOSE_TIMEOUT, clients.join_all())
+        .await
+        .map_err(|_| "some clients have not taken their answers")?;
     Ok(ended??)
 }
 
@@ -125,23 +127,26 @@ async fn open(engine: &Engine, id: NodeId) -> Result<(Producer, Transaction, Gro
 async fn answer(socket: TcpStream, producer: Producer, mut stopping: watch::Receiver<()>) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let (reader, mut writer) = socket.into_split();
-    let mut lines = BufReader::new(reader).lines();
+    let (mut reader, mut line) = (BufReader::new(reader), Vec::new());
     let mut deliveries = Deliveries::new();
     let (mut number, mut is_reading) = (0_u64, true);
     while is_reading || !deliveries.is_empty() {
         tokio::select! {
-            line = lines.next_line(), if is_reading && deliveries.len() < LINES_MAX => {
-                let Ok(Some(line)) = line else {
+            // If another branch wins, the part of a line that was read stays in `line`.
+            read = reader.read_until(b'\n', &mut line), if is_reading && deliveries.len() < LINES_MAX => {
+                if read.is_err() || line.is_empty() {
                     is_reading = false;
                     continue;
-                };
+                }
                 number += 1;
-                let key = line.split(' ').next().unwrap_or_default();
+                let text = line.trim_ascii_end();
+                let key = text.split(|byte| *byte == b' ').next().unwrap_or_default();
                 // This waits only while the producer's buffer is full.
-                match producer.enqueue(Record::new(&line).key(key)).await {
+                match producer.enqueue(Record::new(text).key(key)).await {
                     Ok(delivery) => deliveries.push(delivery, number),
                     Err(error) => writer.write_all(reply(number, Err(error)).as_bytes()).await?,
                 }
+                line.clear();
             }
             (first, placed) = deliveries.next() => {
                 let mut replies = reply(first, placed);
@@ -155,7 +160,7 @@ async fn answer(socket: TcpStream, producer: Producer, mut stopping: watch::Rece
     }
     // Closing a socket with unread bytes resets the connection, which discards the answers that are not sent yet.
     writer.shutdown().await?;
-    let _ = timeout(CLOSE_TIMEOUT, io::copy(lines.get_mut(), &mut io::sink())).await;
+    let _ = timeout(CLOSE_TIMEOUT, io::copy(&mut reader, &mut io::sink())).await;
     Ok(())
 }
 

@@ -63,7 +63,7 @@ impl Gateway {
 }
 
 /// Sends rounds of lines until the sender of `stopping` is dropped, and returns all lines. When a gateway closes the
-/// connection, the client sends the unanswered lines to the next gateway.
+/// connection, the client sends the lines that were not stored to the next gateway.
 async fn load(client: u16, port: u16, stopping: watch::Receiver<()>) -> Vec<String> {
     let (mut sent, mut round) = (Vec::new(), Vec::<String>::new());
     let mut id = client;
@@ -93,6 +93,9 @@ async fn load(client: u16, port: u16, stopping: watch::Receiver<()>) -> Vec<Stri
             while !unanswered.is_empty() {
                 let Ok(Some(answer)) = answers.next_line().await else { break };
                 let (number, verdict) = answer.split_once(' ').unwrap();
+                if verdict.starts_with("retry: the engine has stopped") {
+                    continue;
+                }
                 assert!(verdict.starts_with("at "), "{answer}");
                 unanswered.remove(&number.parse::<usize>().unwrap()).expect("a line has one answer");
             }

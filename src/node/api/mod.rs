@@ -444,10 +444,13 @@ impl Engine {
 
     /// Stops the node like [`Engine::stop`], without blocking the calling thread.
     pub fn shutdown(self) -> Pending<()> {
-        self.close()
+        let closed = self.close();
+        Running::detach(self.running);
+        closed
     }
 
-    /// Like [`Engine::shutdown`], for an engine that is borrowed or in an `Arc`. Each caller gets the outcome.
+    /// Like [`Engine::shutdown`], for an engine that is borrowed or in an `Arc`. Each caller gets the outcome, and the
+    /// drop of the last clone waits for it.
     pub fn close(&self) -> Pending<()> {
         self.running.close()
     }

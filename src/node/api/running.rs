@@ -18,6 +18,8 @@ pub(super) struct Running {
     /// `None` once somebody has begun to stop it.
     node: Mutex<Option<RunningNode>>,
     outcome: SharedOutcome,
+    /// Whether the drop leaves a stop that is under way to itself.
+    is_detached: bool,
 }
 
 #[derive(Debug)]
@@ -47,7 +49,7 @@ impl RunningNode {
 
 impl Running {
     pub fn new(node: RunningNode) -> Arc<Self> {
-        Arc::new(Self { node: Mutex::new(Some(node)), outcome: SharedOutcome::default() })
+        Arc::new(Self { node: Mutex::new(Some(node)), outcome: SharedOutcome::default(), is_detached: false })
     }
 
     fn take(&self) -> Option<RunningNode> {
@@ -71,6 +73,13 @@ impl Running {
     pub fn close(&self) -> Pending<()> {
         self.stop_in_background(drop);
         Pending::new(self.outcome.get())
+    }
+
+    /// Has the drop of `this` not wait for the stop, even if it is the last one.
+    pub fn detach(this: Arc<Self>) {
+        if let Some(mut last) = Arc::into_inner(this) {
+            last.is_detached = true;
+        }
     }
 
     fn stop_in_background(&self, report: fn(NodeError)) {
@@ -101,6 +110,9 @@ impl Drop for Running {
             self.stop_in_background(log_failure);
         } else if let Some(node) = self.take() {
             node.stop(&self.outcome).unwrap_or_else(log_failure);
+        } else if !self.is_detached {
+            // The process may end right after this. Who has begun the stop gets its error.
+            let _ = block_on(self.outcome.get());
         }
     }
 }

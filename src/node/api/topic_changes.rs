@@ -22,6 +22,9 @@ const QUIET_ATTEMPTS: u32 = 30;
 
 /// Runs a change of several steps to its end, whether or not somebody waits for it.
 fn in_background(env: &HandleEnv, change: impl Future<Output = Result<()>> + Send + 'static) -> Pending<()> {
+    if env.stop.has_begun() {
+        return Pending::ready(Err(Error::stopped()));
+    }
     let (done, outcome) = Pending::channel(Error::stopped);
     env.spawn(async move { _ = done.send(change.await) });
     outcome

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use highwater::service::{ServiceHandle, partition};
-use highwater::{Engine, Error, ErrorKind, Reason, Record, Result, Start, Topic};
+use highwater::{Engine, Error, ErrorKind, GroupEvent, Reason, Record, Result, Start, Topic};
 
 use super::rig::{
     Counter, HOUR, PATIENCE, Runner, Way, assigned, connect, done, errors, failure, hold_core, on_wake, read,
@@ -145,6 +145,38 @@ fn any_clone_stops_the_engine_and_each_caller_gets_the_outcome() {
     last.stop().unwrap();
 }
 
+#[test]
+fn the_drop_of_the_last_clone_waits_for_a_stop_under_way() {
+    let home = Home::new("programs");
+    let engine = start(&home);
+    engine.set_stop_timeout(PATIENCE);
+    let producer = Way::new(&home, &engine, None, "t", 1).producer().linger(HOUR).open().unwrap();
+    let mut lingering = producer.publish(Record::new("x"));
+    let mut closed = engine.close();
+    drop(engine);
+    assert_eq!(closed.wait_for(Duration::ZERO), Some(Ok(())));
+    lingering.wait_for(Duration::ZERO).expect("it has ended").unwrap();
+}
+
+#[test]
+fn a_revoked_partition_keeps_its_position_and_a_closed_remote_changes_nothing() {
+    let home = Home::new("programs");
+    let (engine, remote) = (start(&home), connect(&home));
+    let way = Way::new(&home, &engine, Some(&remote), "t", 2);
+    (0..2).for_each(|partition| way.publish(partition, "x"));
+    let mut first = way.group().join().unwrap();
+    let (_read, _second) = ([(); 2].map(|()| records(&mut first)), way.group().join().unwrap());
+    let GroupEvent::Revoked(revoked) = done(first.next()).unwrap() else { panic!("it has read everything") };
+    assert_eq!(first.position(revoked[0]), Some(1));
+
+    remote.set_stop_timeout(PATIENCE);
+    done(remote.close()).unwrap();
+    for change in [remote.create_topic(Topic::new("late")), remote.delete_topic("t")] {
+        assert_eq!(done(change).unwrap_err().kind(), ErrorKind::Stopped);
+    }
+    assert_eq!((engine.leader("late", 0), engine.leader("t", 0).is_some()), (None, true));
+}
+
 /// Checks that the engine stops in good order after `get_rid_of` has got its last clone. The result lives until then.
 fn check_drop<T>(get_rid_of: impl FnOnce(Engine) -> T) {
     let home = Home::new("programs");
@@ -193,7 +225,15 @@ fn the_handles_of_a_remote_outlive_it_and_its_close_reports_what_it_cannot_send(
 
     let remote = connect(&home);
     let producer = remote.producer("t").timeout(HOUR).open().unwrap();
+    let other = connect(&home);
+    let _worker = Way { remote: Some(&other), home: &home, engine: &engine, name: "t".into() }.queue();
     engine.stop().unwrap();
+    other.set_stop_timeout(Duration::from_millis(50));
+    assert_eq!(
+        done(other.close()).unwrap_err().reason(),
+        Some(Reason::Unfinished),
+        "its worker cannot leave"
+    );
     let unsent = producer.publish(Record::new("x"));
     remote.set_stop_timeout(Duration::from_millis(50));
     for error in [remote.close(), remote.close()].map(|close| done(close).unwrap_err()) {

@@ -171,6 +171,9 @@ impl ConsumerBuilder {
 
     fn open_in(self, start: Option<Start>, start_of_new: Option<Start>) -> Result<Consumer> {
         self.rights.check(&self.env, Operation::Read, Resource::Topic(&self.topic))?;
+        if self.env.has_stopped() {
+            return Err(Error::stopped());
+        }
         let image_changed = image_changed(&self.env);
         let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;

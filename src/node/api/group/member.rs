@@ -200,15 +200,18 @@ impl GroupMemberTask {
         self.end_commits(Err(why.clone()));
     }
 
-    /// Tries at least once.
-    async fn leave(&mut self, until: Instant) -> Result<()> {
+    /// Tries at least once. A stop has its own limit of time.
+    async fn leave(&mut self, mut until: Instant) -> Result<()> {
         let request =
             ConsumerGroupHeartbeatRequest { member_epoch: LEAVE_GROUP_EPOCH, ..self.heartbeat_request() };
-        let until = until.max(self.env.now() + TIMEOUT_MIN);
+        until = until.max(self.env.now() + TIMEOUT_MIN);
         loop {
             match self.coordinator.try_once(request.clone(), until).await {
                 Ok(_) | Err(CoordinatorFailure::Fenced | CoordinatorFailure::StaleEpoch) => return Ok(()),
                 Err(CoordinatorFailure::Passing(_)) if self.env.now() < until => {}
+                Err(CoordinatorFailure::Passing(_)) if self.env.stop.has_begun() => {
+                    until = self.env.now() + self.timeout
+                }
                 Err(CoordinatorFailure::Passing(why)) => {
                     return Err(self.coordinator.error(ErrorKind::NotAvailable, &why));
                 }

@@ -6,6 +6,7 @@ mod member;
 mod membership;
 mod shared;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
@@ -99,6 +100,7 @@ impl GroupBuilder {
             start: self.start,
             first_starts,
             has_pending_revocation: false,
+            revoked_at: BTreeMap::new(),
             is_over: false,
         })
     }
@@ -130,6 +132,8 @@ pub struct Group {
     first_starts: Vec<Origin>,
     /// Whether the application was just handed a `Revoked` event. Its next call to `next` releases those partitions.
     has_pending_revocation: bool,
+    /// The positions that those partitions had.
+    revoked_at: BTreeMap<u32, u64>,
     /// Whether the program has got an error that nothing can follow.
     is_over: bool,
 }
@@ -198,9 +202,9 @@ impl Group {
         self.consumer.resume(partition);
     }
 
-    /// Like [`Consumer::position`].
+    /// Like [`Consumer::position`]. A revoked partition keeps its position until the next call of [`Self::next`].
     pub fn position(&self, partition: u32) -> Option<u64> {
-        self.consumer.position(partition)
+        self.consumer.position(partition).or_else(|| self.revoked_at.get(&partition).copied())
     }
 
     /// Like [`Consumer::offsets`], for any partition of the topic.
@@ -213,6 +217,10 @@ impl Group {
         let member = Arc::clone(&self.member);
         Pending::begun(async move {
             member.check_topic()?;
+            if partition as usize >= member.env.partitions(&member.topic) {
+                let words = format!("there is no partition {}/{partition}", member.topic);
+                return Err(Error::new(ErrorKind::Unknown, words));
+            }
             let (request, until) =
                 (offset_fetch(&member, None, &[partition]), member.env.now() + COMMIT_TIMEOUT);
             let answer = Coordinator::of_group(&member.env, &member.group).ask(request, until).await?;
@@ -253,6 +261,7 @@ impl Group {
 
     fn release(&mut self) {
         if std::mem::take(&mut self.has_pending_revocation) {
+            self.revoked_at.clear();
             self.member.lock().holdings.release();
             self.member.work.notify_one();
         }
@@ -261,7 +270,11 @@ impl Group {
     /// Leaves the group, after the commits and transactions under way. When the result is ready, the coordinator has
     /// freed this member's partitions for the other members.
     pub fn leave(self) -> Pending<()> {
-        self.member.leave()
+        if self.member.env.has_stopped() {
+            Pending::ready(Err(Error::stopped()))
+        } else {
+            self.member.leave()
+        }
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<GroupEvent>> {
@@ -319,6 +332,8 @@ impl Group {
             }
             Change::Revoked(partitions) => {
                 self.has_pending_revocation = true;
+                self.revoked_at
+                    .extend(partitions.iter().filter_map(|of| Some((*of, self.consumer.position(*of)?))));
                 self.rest(&partitions).map(|()| Some(GroupEvent::Revoked(partitions)))
             }
             Change::Lost(partitions) => self.rest(&partitions).map(|()| Some(GroupEvent::Lost(partitions))),

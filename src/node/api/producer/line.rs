@@ -55,27 +55,55 @@ impl<T> Lines<T> {
 }
 
 /// How full a producer's buffer is.
-#[derive(Clone, Copy)]
+///
+/// A quarter of it is kept in equal shares for the partitions, since those without a leader would fill all of it. What a
+/// partition has beyond its share is in the common part.
+#[derive(Default)]
 pub(super) struct Fill {
-    pub buffer_bytes: usize,
+    share_bytes: usize,
+    common_bytes_max: usize,
+    common_bytes: usize,
+    /// The size of all records that are not acknowledged yet.
     pub used_bytes: usize,
-    pub partitions: usize,
 }
 
 impl Fill {
-    /// Whether a partition that takes `own_bytes` may add `len` bytes.
+    /// `own_bytes` says how much each partition has.
+    pub fn divide(&mut self, buffer_bytes: usize, own_bytes: impl ExactSizeIterator<Item = usize> + Clone) {
+        let (kept, before) = (if own_bytes.len() > 1 { buffer_bytes / 4 } else { 0 }, self.share_bytes);
+        (self.share_bytes, self.common_bytes_max) = (kept / own_bytes.len().max(1), buffer_bytes - kept);
+        let beyond = |share| own_bytes.clone().map(|own| own.saturating_sub(share)).sum::<usize>();
+        self.common_bytes = self.common_bytes + beyond(self.share_bytes) - beyond(before);
+    }
+
+    /// Returns how much of `len` further bytes does not fit into a partition's share.
+    fn beyond_share(&self, own_bytes: usize, len: usize) -> usize {
+        len.saturating_sub(self.share_bytes.saturating_sub(own_bytes))
+    }
+
+    /// Whether a partition that has `own_bytes` may add `len` bytes.
     ///
-    /// The last quarter of the buffer is kept in equal shares for the partitions, since those without a leader would fill
-    /// all of it. An empty partition takes a record of any size, or smaller ones would overtake a large one for ever.
-    pub fn has_room(self, own_bytes: usize, len: usize) -> bool {
-        let kept = if self.partitions > 1 { self.buffer_bytes / 4 } else { 0 };
-        match own_bytes {
-            0 => self.used_bytes <= self.buffer_bytes,
-            _ if own_bytes + len <= kept / self.partitions => self.used_bytes + len <= self.buffer_bytes,
-            _ => self.used_bytes + len <= self.buffer_bytes - kept,
-        }
+    /// An empty partition with a leader may overdraw the common part by a record, or smaller records would overtake a large
+    /// one for ever.
+    pub fn has_room(&self, own_bytes: usize, len: usize, is_offline: bool) -> bool {
+        let (beyond, may_overdraw) = (self.beyond_share(own_bytes, len), own_bytes == 0 && !is_offline);
+        let needed = if may_overdraw { 0 } else { beyond };
+        beyond == 0 || self.used_bytes == 0 || self.common_bytes + needed <= self.common_bytes_max
+    }
+
+    pub fn add(&mut self, own_bytes_before: usize, len: usize) {
+        self.common_bytes += self.beyond_share(own_bytes_before, len);
+        self.used_bytes += len;
+    }
+
+    pub fn free(&mut self, own_bytes_after: usize, len: usize) {
+        self.common_bytes -= self.beyond_share(own_bytes_after, len);
+        self.used_bytes -= len;
     }
 }
+
+/// Stands for the own bytes of a partition that is not known yet, and so has no share.
+pub(super) const NO_SHARE: usize = usize::MAX;
 
 #[cfg(test)]
 mod tests {
@@ -95,14 +123,23 @@ mod tests {
     }
 
     #[test]
-    fn partitions_that_stand_leave_each_other_one_its_share() {
-        let (mut fill, mut own) = (Fill { buffer_bytes: 4000, used_bytes: 0, partitions: 4 }, [0; 4]);
-        for own in &mut own {
-            while fill.has_room(*own, 10) {
-                (*own, fill.used_bytes) = (*own + 10, fill.used_bytes + 10);
+    fn offline_partitions_leave_room_for_records_of_any_size() {
+        for (len, taken) in [(10, [3250, 250, 250]), (700, [2800, 700, 0])] {
+            let (mut fill, mut own) = (Fill::default(), [0; 3]);
+            fill.divide(4000, [0; 4].into_iter());
+            for own in &mut own {
+                while fill.has_room(*own, len, true) {
+                    fill.add(*own, len);
+                    *own += len;
+                }
             }
+            assert_eq!(own, taken);
+            assert!(fill.has_room(0, 9000, false) && fill.has_room(240, 10, false));
+            fill.add(0, 9000);
+            assert!(!fill.has_room(0, 9000, false), "only one record overdraws");
+            fill.divide(4000, own.into_iter().chain([9000, 0]).collect::<Vec<_>>().into_iter());
+            own.into_iter().chain([9000]).for_each(|own| fill.free(0, own));
+            assert_eq!((fill.used_bytes, fill.common_bytes), (0, 0));
         }
-        assert_eq!(own, [3000, 250, 250, 250]);
-        assert!(Fill { partitions: 1, used_bytes: 3990, ..fill }.has_room(3990, 10));
     }
 }

@@ -59,7 +59,6 @@ impl ProducerBuilder {
     /// Sets how many bytes may be queued or in flight. The default is 32 MiB. One record may exceed that.
     ///
     /// A quarter is kept in equal shares for the partitions, so that those without a leader cannot take all the room.
-    /// That holds for records which are smaller than this quarter.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {
         self.buffer_bytes = bytes;
         self

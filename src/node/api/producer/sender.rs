@@ -22,7 +22,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::delivery::{Delivery, Hold, Woken};
 use super::failures::Failures;
-use super::line::{Fill, Lines, Spot};
+use super::line::{Fill, Lines, NO_SHARE, Spot};
 use super::send_queue::{PartitionSendQueue, SendOptions, too_large};
 use crate::api::coalescing;
 use crate::api::handle_env::{HandleEnv, ProducerIdAndEpoch};
@@ -66,8 +66,7 @@ struct State {
     images: Option<watch::Receiver<Arc<Image>>>,
     /// The topic's `max.message.bytes`.
     limit: usize,
-    /// Size of all records that are not acknowledged yet.
-    used_bytes: usize,
+    fill: Fill,
     /// The records that wait for room, and the flushes that wait for earlier ones of those.
     lines: Lines<WaitingRecord>,
     flushes: BTreeMap<u64, oneshot::Sender<Vec<Delivery>>>,
@@ -100,7 +99,7 @@ struct WaitingRecord {
     /// The time of its call, and `State::throttled` then.
     called: Instant,
     throttled: Duration,
-    /// Its part of `State::used_bytes`, if it has room and waits only for a `Remote` to hear of its partition.
+    /// Its part of `State::fill`, if it has room and waits only for a `Remote` to hear of its partition.
     reserved_bytes: usize,
     done: oneshot::Sender<Delivery>,
 }
@@ -213,9 +212,9 @@ impl Sender {
             {
                 return Ok(delivery);
             }
-            let has_room = is_unknown && state.used_bytes + record.bytes() <= self.buffer_bytes;
+            let has_room = is_unknown && state.fill.has_room(NO_SHARE, record.bytes(), true);
             let reserved_bytes = if has_room { record.bytes() } else { 0 };
-            state.used_bytes += reserved_bytes;
+            state.fill.add(NO_SHARE, reserved_bytes);
             state.last_call += 1;
             state.may_admit |= !state.lines.has(index);
             let ((done, turn), spot) = (oneshot::channel(), (state.last_call, index));
@@ -267,7 +266,7 @@ impl Sender {
         while std::mem::take(&mut state.may_admit) {
             self.admit(&mut state);
         }
-        let is_done = state.used_bytes == 0 && state.lines.is_empty();
+        let is_done = state.fill.used_bytes == 0 && state.lines.is_empty();
         let (_orphan, is_over) = (state.orphan.take_if(|_| is_done), state.ended.is_some());
         let after_unlock = (!state.after_unlock.is_empty()).then(|| std::mem::take(&mut state.after_unlock));
         drop(state);
@@ -278,13 +277,8 @@ impl Sender {
 
     /// A record that is certain to fail needs no room.
     fn has_room(&self, state: &State, index: u32, len: usize) -> bool {
-        let fill = Fill {
-            buffer_bytes: self.buffer_bytes,
-            used_bytes: state.used_bytes,
-            partitions: state.queues.len(),
-        };
         let queue = state.queues.get(index as usize).filter(|_| state.ended.is_none());
-        queue.is_none_or(|(queue, _)| fill.has_room(queue.buffered_bytes(), len))
+        queue.is_none_or(|(queue, _)| state.fill.has_room(queue.buffered_bytes(), len, queue.is_offline))
     }
 
     fn push_if_room(
@@ -327,7 +321,7 @@ impl Sender {
             }
             let WaitingRecord { record, reserved_bytes, done, .. } =
                 state.lines.remove(spot).expect("it is first");
-            state.used_bytes -= reserved_bytes;
+            state.fill.free(NO_SHARE, reserved_bytes);
             let delivery = if now < deadline {
                 self.take(state, index, &record.borrow(), since.min(now))
             } else {
@@ -386,8 +380,9 @@ impl Sender {
         } else if self.is_too_large(state, record) {
             return refuse(state, too_large(&self.topic, record.batch_bytes_min()));
         }
-        let (delivery, is_new) = state.queues[index].0.push(record, called, self.env.wall_ms());
-        state.used_bytes += record.bytes();
+        let queue = &mut state.queues[index].0;
+        state.fill.add(queue.buffered_bytes(), record.bytes());
+        let (delivery, is_new) = queue.push(record, called, self.env.wall_ms());
         if is_new {
             if record.partition.is_none() && record.key.is_none() {
                 state.turn = (index + 1) % state.queues.len();
@@ -438,6 +433,8 @@ impl Sender {
             queue.set_limit(state.limit);
             queue.is_offline = partition.leader.is_none();
         }
+        state.fill.divide(self.buffer_bytes, state.queues.iter().map(|(queue, _)| queue.buffered_bytes()));
+        state.may_admit = true;
     }
 
     /// Ends the linger of all batches.
@@ -515,6 +512,8 @@ impl Sender {
     }
 
     fn on_timer(&self, state: &mut State, index: usize) {
+        // A record that waits in line may have room once its partition has a leader again.
+        self.refresh(state);
         let (queue, timer) = &mut state.queues[index];
         *timer = None;
         let why = if queue.needs_identity() {
@@ -557,6 +556,16 @@ impl Sender {
         }
     }
 
+    fn failure_in_stop(&self) -> Option<Error> {
+        let (count, error) = self.with(|state| state.failures.in_stop.clone())?;
+        let words = format!(
+            "{count} of the records for `{}` got no acknowledgement: {}",
+            self.topic,
+            error.as_ref()?
+        );
+        Some(error?.reworded(words))
+    }
+
     fn end(&self, state: &mut State, error: &Error) {
         state.ended.get_or_insert_with(|| error.clone());
         for index in 0..state.queues.len() {
@@ -571,9 +580,10 @@ impl Sender {
 
 impl State {
     fn take_ended(&mut self, index: usize) {
-        let ended = &mut self.queues[index].0.ended;
+        let queue = &mut self.queues[index].0;
+        let (own_bytes, ended) = (queue.buffered_bytes(), &mut queue.ended);
         self.may_admit |= ended.freed_bytes > 0 && !self.lines.is_empty();
-        self.used_bytes -= std::mem::take(&mut ended.freed_bytes);
+        self.fill.free(own_bytes, std::mem::take(&mut ended.freed_bytes));
         self.after_unlock.woken.append(&mut ended.woken);
         if let Some(error) = ended.error.take() {
             self.failures.add(std::mem::take(&mut ended.failed), error);
@@ -590,19 +600,14 @@ impl AcceptedWork for Sender {
                 // The failures are counted below.
                 let _ = delivery.await;
             }
-            self.with(|state| {
-                let Some((count, Some(error))) = &state.failures.in_stop else { return Ok(()) };
-                Err(error
-                    .clone()
-                    .reworded(format!("{count} records for `{}` have failed: {error}", self.topic)))
-            })
+            self.failure_in_stop().map_or(Ok(()), Err)
         })
     }
 
     fn abandon(&self) -> String {
         self.with(|state| self.end(state, &Error::stopped()));
-        let count = self.with(|state| state.failures.in_stop.as_ref().map_or(0, |(count, _)| *count));
-        format!("{count} records for `{}` are not acknowledged, and may be lost", self.topic)
+        let late = || format!("the records for `{}` were acknowledged only then", self.topic);
+        self.failure_in_stop().map_or_else(late, |error| error.to_string())
     }
 }
 

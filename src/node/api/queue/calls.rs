@@ -81,7 +81,9 @@ impl AcceptedWork for WorkerCalls {
     fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
         let failed_before = self.settlements.borrow().failed;
         Box::pin(async move {
-            self.leave().await;
+            while !self.leave().await && !self.env.has_stopped() {
+                self.env.sleep(RETRY_BACKOFF).await;
+            }
             if self.settlements.borrow().failed == failed_before {
                 return Ok(());
             }
@@ -138,13 +140,16 @@ impl WorkerCalls {
         env.stop.register(&calls).map(|()| calls)
     }
 
-    /// Releases the worker's jobs at once. The result is ready when that and all settlements are answered.
-    pub fn leave(&self) -> impl Future<Output = ()> + Send + use<> {
-        let left = join_all((0..self.partitions()).map(|index| self.call(index, QueueRequest::Leave)));
+    /// Releases the worker's jobs at once. The result is ready when that and all settlements are answered, and says
+    /// whether each leader has heard of it. A partition without a leader has no locks.
+    pub fn leave(&self) -> impl Future<Output = bool> + Send + use<> {
+        let led = (0..self.partitions()).filter(|index| self.leader(*index).is_some());
+        let left = join_all(led.map(|index| self.call(index, QueueRequest::Leave)));
         let mut settlements = self.settlements.subscribe();
         async move {
-            left.await;
+            let replies = left.await;
             let _ = settlements.wait_for(|of| of.open == 0).await;
+            !replies.iter().any(|reply| matches!(reply, Ok((QueueReply::Doubtful, _))))
         }
     }
 

@@ -494,13 +494,21 @@ impl PartitionSendQueue {
     /// Fails the records whose time is over. `why` says what they have waited for, if no leader has refused any.
     pub fn on_timeout(&mut self, now: Instant, why: &str) {
         while self.deadline().is_some_and(|deadline| deadline <= now) {
-            let error = match self.last_error {
-                Some(error) => Error::from(error),
-                None => Error::new(ErrorKind::TimedOut, format!("the producer's timeout is over, and {why}")),
-            };
+            let late =
+                || Error::new(ErrorKind::TimedOut, format!("the producer's timeout is over, and {why}"));
+            let error = self.last_refusal().unwrap_or_else(late);
             self.fail_oldest(error.about(&self.topic, self.index));
             self.settle(now);
         }
+    }
+
+    fn last_refusal(&self) -> Option<Error> {
+        self.last_error.map(|refusal| match refusal {
+            PartitionError::NotOwned => {
+                Error::from(refusal).reworded("the partition has no leader that can be reached")
+            }
+            _ => Error::from(refusal),
+        })
     }
 
     fn fail_oldest(&mut self, error: Error) {
@@ -518,6 +526,9 @@ impl PartitionSendQueue {
 
     /// Fails all pending records with `error`.
     pub fn fail_all(&mut self, error: &Error) {
+        let refusal = self.last_refusal().filter(|_| error.kind() == ErrorKind::Stopped);
+        let words = refusal.map(|refusal| format!("{error}, and until then {refusal}"));
+        let error = words.map_or_else(|| error.clone(), |words| error.clone().reworded(words));
         while !self.is_idle() {
             self.fail_oldest(error.clone());
         }

@@ -233,7 +233,7 @@ fn a_batch_that_the_leader_finds_too_large_is_split() {
         Vec::from_iter(deliveries.into_iter().map(outcome)),
         [20, 30, 40, 50].map(|offset| Some(Ok(offset)))
     );
-    assert_eq!(rig.queue.take_freed_bytes(), 4 * Record::new(&[7; 200]).bytes());
+    assert_eq!(rig.queue.ended.freed_bytes, 4 * Record::new(&[7; 200]).bytes());
 }
 
 #[test]
