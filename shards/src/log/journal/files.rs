@@ -182,6 +182,11 @@ impl JournalFiles {
         (self.ready.len() + self.spares.len()) as u64
     }
 
+    /// Returns the numbers of those files.
+    pub fn numbers(&self) -> impl Iterator<Item = FileNo> {
+        self.spares.iter().chain(self.ready.iter()).map(|(&file, _)| file)
+    }
+
     /// Returns how many files to preallocate after the current file. One is not always enough, because heavy traffic
     /// can fill a file faster than a busy disk creates the next.
     pub fn ahead(&self) -> u64 {

@@ -384,6 +384,11 @@ impl Journal {
         }
     }
 
+    /// Returns the numbers of all files that the journal has, including the spares.
+    pub(super) fn file_numbers(&self) -> impl Iterator<Item = FileNo> {
+        self.writer.iter().flat_map(|writer| writer.files.numbers())
+    }
+
     /// Records that a full journal file is about to become a segment, through a hard link. The journal later unlinks
     /// the file instead of recycling it.
     pub(super) fn mark_adopted(&mut self, file: FileNo) {

@@ -8,6 +8,8 @@ pub(super) struct CheckpointRequests {
     completed: u64,
     /// Whether recovery truncated a damaged journal and so requires a new checkpoint. Appends are refused until then.
     is_needed: bool,
+    /// Whether no partial checkpoint may precede the needed one.
+    bars_partial: bool,
     /// The number of a checkpoint that is to be made soon, although the journal may be small.
     wanted: Option<u64>,
     /// It does not begin before this chunk of the journal is durable.
@@ -21,6 +23,15 @@ impl CheckpointRequests {
     /// may mark as applied, so a later recovery would skip those entries.
     pub fn need(&mut self) {
         self.is_needed = true;
+    }
+
+    /// Like [`Self::need`], for logs that only a whole checkpoint describes.
+    pub fn need_whole(&mut self) {
+        (self.is_needed, self.bars_partial) = (true, true);
+    }
+
+    pub fn bars_partial(&self) -> bool {
+        self.bars_partial
     }
 
     pub fn is_needed(&self) -> bool {
@@ -61,7 +72,7 @@ impl CheckpointRequests {
     pub fn on_completed(&mut self) {
         assert!(self.completed < self.begun, "a checkpoint completes once");
         self.completed = self.begun;
-        self.is_needed = false;
+        (self.is_needed, self.bars_partial) = (false, false);
         self.wanted = self.wanted.filter(|&wanted| wanted > self.begun);
     }
 }

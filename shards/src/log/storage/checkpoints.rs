@@ -613,9 +613,15 @@ impl Checkpointer {
     }
 }
 
-/// Whether a checkpoint frees space even without moves. After damage to the journal, only a whole one may follow.
+/// Whether a checkpoint frees space even without moves, and is safe without them.
 fn may_be_partial(core: &StorageCore, agenda: &Agenda) -> bool {
-    agenda.obsolete.awaits_checkpoint() && !agenda.checkpoint.is_needed() && !core.is_stopping()
+    if !agenda.obsolete.awaits_checkpoint() || core.is_stopping() || agenda.checkpoint.bars_partial() {
+        return false;
+    }
+    // A replay from a partial checkpoint meets the journal's damage again, and finds the same holes. But it may not repeat
+    // a truncation that salvage has inferred, since it can begin behind the marks that were the reason.
+    let has_truncation = |slot| core.logs.get(slot).is_some_and(|log| log.cut > log.moved.lsn);
+    !(agenda.checkpoint.is_needed() && core.logs.slots().any(has_truncation))
 }
 
 /// Returns how many syncs a checkpoint may have in flight now.

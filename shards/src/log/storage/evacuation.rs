@@ -16,9 +16,9 @@ use super::core::StorageCore;
 use super::disk_queue::StorageOp;
 use super::obsolete::ObsoleteSegments;
 use crate::ids::Map;
-use crate::log::Slot;
 use crate::log::checkpoint::Damage;
 use crate::log::disk::{DiskEvent, DiskOp, SegmentName};
+use crate::log::{Slot, adopted};
 use crate::time::Instant;
 
 /// The live bytes that justify one dead byte.
@@ -31,6 +31,8 @@ const DELAY_PER_FOREIGN_FILE: Duration = Duration::from_millis(10);
 const EXPIRES_SOON_MS: u64 = 60_000;
 /// The number of logs and segments that a survey visits between two pauses.
 const VISITS_PER_STEP: usize = 4096;
+/// An idle journal keeps adopted files across restarts. A survey recognizes those of this many incarnations.
+const INCARNATIONS_RECOGNIZED: u64 = 32;
 const WARN_EVERY: Duration = Duration::from_secs(60);
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
@@ -41,6 +43,8 @@ pub(super) struct Evacuator {
     files: Map<u32, AdoptedFile>,
     /// The sum of their dead bytes.
     dead_bytes: u64,
+    /// The further dead bytes in the parts that the journal's names stand for. They are reported, but no copy frees them.
+    journal_dead_bytes: u64,
     round: Option<Box<EvacuationRound>>,
     /// When the round goes on, or when the last one has ended.
     at: Instant,
@@ -109,6 +113,12 @@ impl AdoptedFile {
         self.held_bytes().saturating_sub(self.live_bytes)
     }
 
+    /// Returns what the journal's name adds to [`Self::dead_bytes`], if the journal has the file.
+    fn journal_dead_bytes(&self) -> u64 {
+        let held_bytes = self.file_bytes * (self.names + 1) / self.links.max(self.names + 1);
+        held_bytes.saturating_sub(self.live_bytes) - self.dead_bytes()
+    }
+
     fn is_sparse(&self) -> bool {
         is_sparse(self.live_bytes, self.held_bytes())
     }
@@ -119,9 +129,21 @@ fn may_leave(core: &StorageCore, damage: Option<&Damage>, slot: Slot, name: Segm
     let Some(log) = core.logs.live(slot).filter(|_| core.logs.has_segment(slot, name)) else { return false };
     let end = log.segments[log.segments.partition_point(|segment| segment.base < name.base)].end;
     let is_damaged = damage.is_some_and(|damage| {
-        damage.is_tail_suspect || damage.holes.iter().any(|hole| hole.start < end && hole.end >= name.base)
+        // A suspect log may soon be truncated, so a copy could be wasted. But it cannot catch up until the disk has room.
+        let may_be_truncated = damage.is_tail_suspect && !core.space.is_tight();
+        may_be_truncated || damage.holes.iter().any(|hole| hole.start < end && hole.end >= name.base)
     });
     !is_damaged && !log.config.compact && !log.has_unconfirmed_epochs && !core.logs.is_leaving(slot)
+}
+
+/// Returns the generations that segments have if they are links to a file of the shard's journal.
+fn generations_in_journal(core: &StorageCore) -> impl Iterator<Item = u32> {
+    let journal = core.journal.as_ref().expect("a running log has a journal");
+    let (id, last) = (journal.journal_id(), journal.incarnation());
+    journal.file_numbers().flat_map(move |file| {
+        (last.saturating_sub(INCARNATIONS_RECOGNIZED - 1)..=last)
+            .map(move |incarnation| adopted::generation(id, incarnation, file))
+    })
 }
 
 fn segments_of(core: &StorageCore) -> (u64, u64) {
@@ -143,6 +165,14 @@ impl Evacuator {
     pub fn on_log(&mut self, core: &StorageCore, slot: Slot) {
         if core.logs.live(slot).is_some_and(|log| log.segments.iter().any(|segment| segment.is_adopted())) {
             self.on_adopted(core.now);
+        }
+    }
+
+    /// Has the files of the recovered logs surveyed. Without any, the shard needs no room to evacuate one.
+    pub fn on_recovered(&mut self, core: &StorageCore) {
+        core.logs.slots().for_each(|slot| self.on_log(core, slot));
+        if !self.is_round_wanted {
+            core.space.set_largest_file(core.config.journal.shard, 0);
         }
     }
 
@@ -290,7 +320,11 @@ impl Evacuator {
             return;
         }
         self.dead_bytes = self.files.values().map(AdoptedFile::dead_bytes).sum();
-        core.space.set_dead_bytes(self.dead_bytes);
+        let in_journal = generations_in_journal(core).filter_map(|generation| self.files.get(&generation));
+        self.journal_dead_bytes = in_journal.map(AdoptedFile::journal_dead_bytes).sum();
+        core.space.set_dead_bytes(self.dead_bytes + self.journal_dead_bytes);
+        let largest_bytes = self.files.values().map(|file| file.file_bytes).max().unwrap_or(0);
+        core.space.set_largest_file(core.config.journal.shard, largest_bytes);
         let is_ready = |file: &AdoptedFile| {
             // If retention is long overdue, it goes by another time or is held back.
             let expires_soon = file.expires_ms.abs_diff(core.wall_ms()) < EXPIRES_SOON_MS;
@@ -362,7 +396,7 @@ impl Evacuator {
         round.unfreed_bytes = 0;
         core.space.end_evacuation();
         core.space.measure_soon();
-        core.space.set_dead_bytes(self.dead_bytes);
+        core.space.set_dead_bytes(self.dead_bytes + self.journal_dead_bytes);
     }
 
     fn end_round(&mut self, core: &StorageCore) {

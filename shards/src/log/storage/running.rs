@@ -622,7 +622,7 @@ impl Storage {
             }
         }
         self.end_disputes(&placements);
-        self.core.logs.slots().for_each(|slot| self.agenda.evacuator.on_log(&self.core, slot));
+        self.agenda.evacuator.on_recovered(&self.core);
         (report.logs, report.segments) = (self.core.logs.live_count() as u64, self.core.counts.segments);
         if self.core.salvages()
             && report.journal.files == 0
@@ -641,7 +641,7 @@ impl Storage {
             if homes.of(partition) != Some(self.core.config.journal.shard) {
                 continue;
             }
-            self.agenda.checkpoint.need();
+            self.agenda.checkpoint.need_whole();
             let (slot, note) = (self.open(partition), Note::Started { start });
             if self.start(slot) < Some(start) && self.note(self.core.now, slot, note).is_ok() {
                 self.core.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted: false });

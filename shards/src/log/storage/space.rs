@@ -9,6 +9,9 @@
 //!
 //! Another program can take all of that room. So the node also keeps a *reserve*, a file that it removes when an
 //! evacuation has no room.
+//!
+//! The floor and the reserve each hold one evacuation, so they follow the largest file that logs share. That can be larger
+//! than today's journal files.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,9 +37,11 @@ pub struct DiskSpace(pub(super) Arc<SharedSpace>);
 pub(super) struct SharedSpace {
     pub shards: u64,
     pub file_bytes: u64,
-    pub floor_bytes: u64,
-    pub reserve_bytes: u64,
+    disk_bytes: u64,
+    configured_floor_bytes: Option<u64>,
     pub slack_bytes: u64,
+    /// The size of each shard's largest adopted file.
+    pub largest_file_bytes: Box<[AtomicU64]>,
     /// What all shards have ever allocated, and what that sum would be on a full disk by the latest measurement.
     pub allocated_bytes: AtomicU64,
     pub allocated_bytes_max: AtomicU64,
@@ -64,21 +69,27 @@ impl DiskSpace {
         assert!(shards > 0, "a node has a shard");
         let (shards, disk_bytes) = (u64::from(shards), disk_bytes.unwrap_or(u64::MAX));
         let slack_bytes = SLACK_BYTES_MAX.min(journal_file_bytes / 2).min(disk_bytes / 16);
-        let needed_bytes = (shards + 1) * journal_file_bytes + slack_bytes;
         Self(Arc::new(SharedSpace {
             shards,
             file_bytes: journal_file_bytes,
-            floor_bytes: floor_bytes.unwrap_or(needed_bytes.min(disk_bytes / 8)),
-            reserve_bytes: journal_file_bytes.min(disk_bytes / 16),
+            disk_bytes,
+            configured_floor_bytes: floor_bytes,
             slack_bytes,
+            largest_file_bytes: (0..shards).map(|_| AtomicU64::new(0)).collect(),
             allocated_bytes_max: u64::MAX.into(),
             ..SharedSpace::default()
         }))
     }
 
+    /// Assumes that logs share files of `bytes`, until each shard has surveyed its own. Call this before the shards start,
+    /// with the size of the reserve that an earlier run has left.
+    pub fn expect_shared_files(&self, bytes: u64) {
+        self.0.largest_file_bytes.iter().for_each(|largest| largest.store(bytes, Relaxed));
+    }
+
     /// Returns the free space below which producers are refused.
     pub fn floor_bytes(&self) -> u64 {
-        self.0.floor_bytes
+        self.0.floor_bytes()
     }
 
     /// Whether producers are refused, or will be once the shards see that the disk has `free_bytes`.
@@ -92,9 +103,9 @@ impl DiskSpace {
         self.0.dead_bytes.load(Relaxed)
     }
 
-    /// Returns the size of the reserve.
+    /// Returns the size that the reserve should have. It can change while the node runs.
     pub fn reserve_bytes(&self) -> u64 {
-        self.0.reserve_bytes
+        self.0.reserve_bytes()
     }
 
     /// Whether a shard could free space if the reserve were removed.
@@ -109,13 +120,27 @@ impl DiskSpace {
         }
     }
 
-    /// Whether a missing reserve can be made now.
+    /// Whether a missing reserve, or a larger one, can be made now.
     pub fn may_refill_reserve(&self, free_bytes: u64) -> bool {
-        !self.0.is_evacuating.load(Relaxed) && free_bytes >= self.0.reserve_bytes + self.0.slack_bytes
+        !self.0.is_evacuating.load(Relaxed) && free_bytes >= self.0.reserve_bytes() + self.0.slack_bytes
     }
 }
 
 impl SharedSpace {
+    /// Returns the most that the evacuation of one file copies.
+    fn evacuation_bytes(&self) -> u64 {
+        self.largest_file_bytes.iter().map(|largest| largest.load(Relaxed)).fold(self.file_bytes, u64::max)
+    }
+
+    pub fn floor_bytes(&self) -> u64 {
+        let needed_bytes = self.shards * self.file_bytes + self.evacuation_bytes() + self.slack_bytes;
+        self.configured_floor_bytes.unwrap_or(needed_bytes.min(self.disk_bytes / 8))
+    }
+
+    pub fn reserve_bytes(&self) -> u64 {
+        self.evacuation_bytes().min(self.disk_bytes / 16)
+    }
+
     /// Returns the latest measurement of any shard, less what all have allocated since.
     pub fn free_bytes(&self) -> u64 {
         self.allocated_bytes_max.load(Relaxed).saturating_sub(self.allocated_bytes.load(Relaxed))
@@ -123,7 +148,7 @@ impl SharedSpace {
 
     /// Returns what is free beside the room of a missing reserve.
     pub fn room_bytes(&self, free_bytes: u64) -> u64 {
-        free_bytes.saturating_sub(if self.lacks_reserve.load(Relaxed) { self.reserve_bytes } else { 0 })
+        free_bytes.saturating_sub(if self.lacks_reserve.load(Relaxed) { self.reserve_bytes() } else { 0 })
     }
 
     /// Returns what is free once all accepted records are in segments.
@@ -134,13 +159,13 @@ impl SharedSpace {
     pub fn level(&self, free_bytes: u64, before: SpaceLevel) -> SpaceLevel {
         // Without a margin, each checkpoint could let a few records in and change the ISRs.
         let margin = if before >= SpaceLevel::BelowFloor { self.slack_bytes } else { 0 };
-        let spare_bytes = self.spare_bytes(free_bytes);
+        let (spare_bytes, floor_bytes) = (self.spare_bytes(free_bytes), self.floor_bytes());
         if self.room_bytes(free_bytes) < self.slack_bytes {
             SpaceLevel::Exhausted
-        } else if spare_bytes < self.floor_bytes.saturating_add(margin) {
+        } else if spare_bytes < floor_bytes.saturating_add(margin) {
             SpaceLevel::BelowFloor
         // A journal that begins to be adopted makes two more files at once.
-        } else if spare_bytes < self.floor_bytes.saturating_add(2 * self.shards * self.file_bytes) {
+        } else if spare_bytes < floor_bytes.saturating_add(2 * self.shards * self.file_bytes) {
             SpaceLevel::Tight
         } else {
             SpaceLevel::Ample

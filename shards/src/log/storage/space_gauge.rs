@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::space::{DiskSpace, SharedSpace, SpaceLevel};
+use crate::ids::ShardId;
 use crate::log::disk::{DiskError, DiskOp, OpNo};
 use crate::time::Instant;
 
@@ -117,7 +118,7 @@ impl SpaceGauge {
         shared.allocated_bytes_max.store(self.completed_bytes.saturating_add(free_bytes), Relaxed);
         let (before, level) = (self.level, shared.level(free_bytes, self.level));
         self.level = level;
-        let above_floor = shared.spare_bytes(free_bytes).saturating_sub(shared.floor_bytes);
+        let above_floor = shared.spare_bytes(free_bytes).saturating_sub(shared.floor_bytes());
         self.written_bytes_max = (above_floor / 8).max(shared.slack_bytes / 4) / shared.shards;
         if level >= SpaceLevel::Tight {
             self.due.get_or_insert(self.measured_at + MEASURE_EVERY);
@@ -126,7 +127,7 @@ impl SpaceGauge {
             (false, true) if shared.shards_below_floor.fetch_add(1, Relaxed) == 0 => tracing::error!(
                 free_bytes,
                 promised_bytes = free_bytes - shared.spare_bytes(free_bytes),
-                floor_bytes = shared.floor_bytes,
+                floor_bytes = shared.floor_bytes(),
                 "disk full: producers are refused, because the free space less what is promised to accepted records \
                  and the reserve is below the floor (`storage.free_bytes_min`); delete a topic, \
                  lower a retention or enlarge the disk"
@@ -143,7 +144,7 @@ impl SpaceGauge {
     pub fn has_room_above_floor(&self, bytes: u64) -> bool {
         self.level < SpaceLevel::BelowFloor
             && self.shared().is_none_or(|shared| {
-                shared.spare_bytes(shared.free_bytes()) >= shared.floor_bytes.saturating_add(bytes)
+                shared.spare_bytes(shared.free_bytes()) >= shared.floor_bytes().saturating_add(bytes)
             })
     }
 
@@ -157,13 +158,13 @@ impl SpaceGauge {
     /// file's other names, which are `foreign` of all `links`, because only the last evacuation frees it.
     pub fn bytes_missing_to_evacuate(&self, bytes: u64, foreign: u64, links: u64) -> u64 {
         let Some(shared) = self.shared() else { return 0 };
-        (bytes + shared.slack_bytes / 4 + shared.reserve_bytes * foreign / links)
+        (bytes + shared.slack_bytes / 4 + shared.reserve_bytes() * foreign / links)
             .saturating_sub(shared.free_bytes())
     }
 
     /// Asks the node to remove its reserve, if that makes up for `missing_bytes`.
     pub fn want_reserve(&self, missing_bytes: u64) {
-        if let Some(shared) = self.shared().filter(|shared| missing_bytes <= shared.reserve_bytes) {
+        if let Some(shared) = self.shared().filter(|shared| missing_bytes <= shared.reserve_bytes()) {
             shared.want_reserve();
         }
     }
@@ -180,6 +181,13 @@ impl SpaceGauge {
     pub fn end_evacuation(&mut self) {
         if std::mem::take(&mut self.is_evacuating) {
             self.shared().expect("the turn was taken from it").is_evacuating.store(false, Relaxed);
+        }
+    }
+
+    /// Makes the floor and the reserve follow the size of the shard's largest adopted file.
+    pub fn set_largest_file(&self, shard: ShardId, bytes: u64) {
+        if let Some(shared) = self.shared() {
+            shared.largest_file_bytes[usize::from(shard.0)].store(bytes, Relaxed);
         }
     }
 

@@ -67,6 +67,8 @@ pub struct Disk {
     /// The most that all files together may hold.
     pub size: Option<usize>,
     pub lacks_links: bool,
+    /// Whether a count of an adopted file's names includes the journal's.
+    pub counts_journal_links: bool,
     /// The journal files that a listing reports as linked to a segment.
     pub linked: Vec<FileNo>,
     /// The generation of the segments that are further names of a journal file.
@@ -163,6 +165,22 @@ impl Disk {
 
     /// Completes the operation at `index`.
     pub fn complete(&mut self, index: usize) -> DiskEvent {
+        let is_in_journal = match self.in_flight[index].0 {
+            DiskOp::CountLinks { segment, .. } if self.counts_journal_links => {
+                self.generations.iter().any(|(&file, &it)| {
+                    it == segment.generation && self.files.contains_key(&FileName::Journal(file))
+                })
+            }
+            _ => false,
+        };
+        let mut event = self.carry_out_at(index);
+        if let DiskEvent::LinksCounted { result: Ok((links, _)), .. } = &mut event {
+            *links += u64::from(is_in_journal);
+        }
+        event
+    }
+
+    fn carry_out_at(&mut self, index: usize) -> DiskEvent {
         self.done += 1;
         if let Some(error) = self.refusal(&self.in_flight[index].0) {
             return self.fail(index, error);

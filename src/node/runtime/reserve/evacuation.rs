@@ -3,13 +3,15 @@
 //!
 //! The file is released when a shard asks for it, and made again as soon as there is room. While it is missing, the
 //! shards leave that room free. The control core looks at their request in each turn, and has no timer for it.
+//!
+//! The file's size follows the largest file that logs share, and so tells the next start how large that may be.
 
-use std::fs::{self, File};
+use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use highwater_shards::log::storage::space::DiskSpace;
@@ -49,13 +51,15 @@ impl EvacuationReserve {
         if self.work.is_some() || now < self.due {
             return;
         }
-        let is_held = self.file.is_held.load(Ordering::Relaxed);
-        let has_work = is_held == self.file.space.wants_reserve();
-        if has_work {
-            let file = Arc::clone(&self.file);
-            let work = move || file.report(if is_held { file.release() } else { file.refill(true) });
-            self.work = Some(spawn_blocking(work));
-        }
+        let (held_bytes, space) = (self.file.held_bytes(), &self.file.space);
+        let work: fn(&EvacuationFile) -> io::Result<()> = match (held_bytes > 0, space.wants_reserve()) {
+            (true, true) => EvacuationFile::release,
+            (true, false) if held_bytes != space.reserve_bytes() => EvacuationFile::resize,
+            (false, false) => |file| file.refill(true),
+            (true, false) | (false, true) => return,
+        };
+        let file = Arc::clone(&self.file);
+        self.work = Some(spawn_blocking(move || file.report(work(&file))));
     }
 }
 
@@ -69,14 +73,15 @@ struct EvacuationFile {
     folder: PathBuf,
     path: PathBuf,
     space: DiskSpace,
-    is_held: AtomicBool,
+    /// The size of the file, or 0 while it is missing or unfinished.
+    held_bytes: AtomicU64,
     has_failed: AtomicBool,
     /// Ends the writing of the file, for which a stop would otherwise wait.
     is_stopping: AtomicBool,
 }
 
 impl EvacuationFile {
-    /// Takes over the file of an earlier run. One that is unfinished, has another size or is on the wrong disk is removed.
+    /// Takes over the file of an earlier run. One that is too small or is on the wrong disk is removed.
     fn find(data_dir: &Path, space: &DiskSpace) -> Self {
         let (mut folder, mut other) = (data_dir.to_owned(), data_dir.join(PARTITIONS));
         let device = |folder: &Path| fs::metadata(folder).ok().map(|found| found.dev());
@@ -84,32 +89,53 @@ impl EvacuationFile {
         if device(&other).is_some_and(|second| Some(second) != device(&folder)) {
             std::mem::swap(&mut folder, &mut other);
         }
-        let (path, bytes) = (folder.join(EVACUATION_RESERVE), space.reserve_bytes());
-        let is_held = fs::metadata(&path).is_ok_and(|file| file.len() == bytes && has_blocks(&file, bytes));
-        space.set_reserve_held(is_held);
+        let path = folder.join(EVACUATION_RESERVE);
+        let is_enough =
+            |file: &fs::Metadata| file.len() >= space.reserve_bytes() && has_blocks(file, file.len());
+        let held_bytes = fs::metadata(&path).ok().filter(is_enough).map_or(0, |file| file.len());
+        space.expect_shared_files(held_bytes);
+        space.set_reserve_held(held_bytes > 0);
         // These files are usually missing.
         let _ = fs::remove_file(other.join(EVACUATION_RESERVE));
-        if !is_held {
+        if held_bytes == 0 {
             let _ = fs::remove_file(&path);
         }
         Self {
             folder,
             path,
             space: space.clone(),
-            is_held: is_held.into(),
+            held_bytes: held_bytes.into(),
             has_failed: false.into(),
             is_stopping: false.into(),
         }
     }
 
-    fn set_held(&self, is_held: bool) {
-        self.space.set_reserve_held(is_held);
-        self.is_held.store(is_held, Ordering::Relaxed);
+    fn held_bytes(&self) -> u64 {
+        self.held_bytes.load(Ordering::Relaxed)
+    }
+
+    fn set_held(&self, bytes: u64) {
+        self.space.set_reserve_held(bytes > 0);
+        self.held_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Gives the file the size that the shards need now. It stays too small until a larger one has room.
+    fn resize(&self) -> io::Result<()> {
+        let bytes = self.space.reserve_bytes();
+        if bytes <= self.held_bytes() {
+            OpenOptions::new().write(true).open(&self.path)?.set_len(bytes)?;
+            self.set_held(bytes);
+        } else if self.space.may_refill_reserve(free_bytes(&self.folder)?) {
+            self.set_held(0);
+            fs::remove_file(&self.path)?;
+            self.refill(true)?;
+        }
+        Ok(())
     }
 
     fn release(&self) -> io::Result<()> {
         // The shards learn it first, so that no other work takes the room.
-        self.set_held(false);
+        self.set_held(0);
         if self.path.exists() {
             remove_and_wait(&self.folder, &self.path)?;
             highwater_base::info!("disk full: released the reserve that is kept for freeing space");
@@ -119,7 +145,7 @@ impl EvacuationFile {
 
     /// Makes the file if it is missing and there is room. Without `may_write`, it only tries to preallocate it.
     fn refill(&self, may_write: bool) -> io::Result<()> {
-        if self.is_held.load(Ordering::Relaxed) || !self.space.may_refill_reserve(free_bytes(&self.folder)?) {
+        if self.held_bytes() > 0 || !self.space.may_refill_reserve(free_bytes(&self.folder)?) {
             return Ok(());
         }
         let (file, bytes) = (File::create(&self.path)?, self.space.reserve_bytes());
@@ -129,7 +155,7 @@ impl EvacuationFile {
             result => result,
         };
         if matches!(is_whole, Ok(true)) {
-            self.set_held(true);
+            self.set_held(bytes);
         } else if !self.is_stopping.load(Ordering::Relaxed) {
             // After a stop the directory may belong to the next process, which removes the file itself.
             fs::remove_file(&self.path)?;
@@ -164,12 +190,28 @@ mod tests {
         fs::write(dir.join(EVACUATION_RESERVE), "part").unwrap();
         for _ in 0..2 {
             let file = EvacuationFile::find(&dir, &space);
-            assert_eq!((len(), file.is_held.load(Ordering::Relaxed)), (None, false));
+            assert_eq!((len(), file.held_bytes()), (None, 0));
             file.refill(true).unwrap();
             let file = EvacuationFile::find(&dir, &space);
-            assert_eq!((len(), file.is_held.load(Ordering::Relaxed)), (Some(space.reserve_bytes()), true));
+            assert_eq!((len(), file.held_bytes()), (Some(1 << 20), 1 << 20));
             file.release().unwrap();
             assert_eq!(len(), None);
+        }
+        fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn the_file_follows_the_shared_files_and_not_a_lowered_setting() {
+        let dir = folder("resize");
+        let len = || fs::metadata(dir.join(EVACUATION_RESERVE)).unwrap().len();
+        EvacuationFile::find(&dir, &DiskSpace::new(1, 2 << 20, None, None)).refill(true).unwrap();
+        let space = DiskSpace::new(1, 1 << 20, None, None);
+        let file = EvacuationFile::find(&dir, &space);
+        assert_eq!((len(), space.reserve_bytes()), (2 << 20, 2 << 20));
+        for (shared_bytes, bytes) in [(0, 1 << 20), (3 << 20, 3 << 20)] {
+            space.expect_shared_files(shared_bytes);
+            file.resize().unwrap();
+            assert_eq!((len(), file.held_bytes()), (bytes, bytes));
         }
         fs::remove_dir_all(&dir).unwrap();
     }

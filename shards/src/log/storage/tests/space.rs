@@ -1,11 +1,13 @@
 //! Tests of a disk that fills, with ten logs that share their files. The rig plays the node, which keeps the reserve.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::adoption::adopted;
 use super::rig::{Rig, partition, small_config};
 use crate::batch::BatchBuilder;
-use crate::log::journal::{AppendRefused, Urgency};
+use crate::log::disk::{FileName, SECTOR};
+use crate::log::journal::{AppendRefused, OnDamage, Urgency};
 use crate::log::storage::StorageConfig;
 
 const FILE_BYTES: usize = 128 * 1024;
@@ -13,7 +15,8 @@ const DISK_BYTES: usize = 24 * FILE_BYTES;
 
 struct Node {
     rig: Rig,
-    has_reserve: bool,
+    /// The size of the reserve's file, or 0 while that is missing.
+    reserve_bytes: usize,
     least_free: u64,
 }
 
@@ -27,7 +30,7 @@ impl Node {
             rig.measure_space();
         }
         rig.recover();
-        Self { rig, has_reserve: has_floor, least_free: u64::MAX }
+        Self { rig, reserve_bytes: usize::from(has_floor) * FILE_BYTES, least_free: u64::MAX }
     }
 
     fn settle(&mut self) {
@@ -52,15 +55,22 @@ impl Node {
 
     fn tend_reserve(&mut self) {
         let Some(space) = &self.rig.space else { return };
-        let wants = if self.has_reserve {
-            !space.wants_reserve()
+        let (held, wanted) = (self.reserve_bytes, space.reserve_bytes() as usize);
+        self.reserve_bytes = if held > 0 && space.wants_reserve() {
+            0
+        } else if wanted < held || space.may_refill_reserve(self.rig.disk.free()) {
+            wanted
         } else {
-            space.may_refill_reserve(self.rig.disk.free())
+            held
         };
-        space.set_reserve_held(wants);
+        space.set_reserve_held(self.reserve_bytes > 0);
         let size = self.rig.disk.size.as_mut().unwrap();
-        *size = *size + usize::from(self.has_reserve) * FILE_BYTES - usize::from(wants) * FILE_BYTES;
-        self.has_reserve = wants;
+        *size = *size + held - self.reserve_bytes;
+    }
+
+    /// Plays another program that takes all free space.
+    fn take_free_space(&mut self) {
+        self.rig.disk.size = Some(self.rig.disk.used());
     }
 
     fn idle(&mut self, seconds: u64) {
@@ -77,15 +87,52 @@ impl Node {
         self.recover();
     }
 
-    fn recover(&mut self) {
+    fn start(&mut self) {
         self.rig.restart();
-        self.rig.space.iter().for_each(|space| space.set_reserve_held(self.has_reserve));
+        if self.rig.config.journal.on_damage == OnDamage::Repair {
+            self.rig.storage.repair(None);
+        }
+        if let Some(space) = &self.rig.space {
+            space.expect_shared_files(self.reserve_bytes as u64);
+            space.set_reserve_held(self.reserve_bytes > 0);
+        }
         self.rig.recover();
+    }
+
+    fn recover(&mut self) {
+        self.start();
         self.rig.check_recovered();
     }
 
+    /// Leaves batches of log 0 in the journal of a full disk, and starts with damage to a later batch of log 9.
+    fn start_with_damage(&mut self, on_damage: OnDamage) {
+        self.take_free_space();
+        for (index, byte) in [(0, 1), (0, 2), (9, 3), (9, 4), (9, 5)] {
+            let batch = BatchBuilder::new().record(1, None, Some(&[byte; 1100])).build();
+            self.rig.append_batch(index, &batch, Urgency::Sync).unwrap();
+            self.settle();
+        }
+        self.rig.disk.crash(&mut self.rig.random, true);
+        let journal = self.rig.disk.files.iter_mut().filter(|(name, _)| matches!(name, FileName::Journal(_)));
+        let mut sectors = journal.flat_map(|(_, file)| file.content.chunks_mut(SECTOR));
+        sectors.find(|sector| sector.windows(64).any(|bytes| bytes == [3; 64])).unwrap().fill(0);
+        (self.rig.config.journal.on_damage, self.rig.flushed) = (on_damage, 0);
+        self.start();
+        self.take_free_space();
+        assert!(self.rig.storage.agenda.checkpoint.is_needed());
+    }
+
+    /// Starts again with journal files of a quarter of the size.
+    fn lower_file_size(&mut self) {
+        self.rig.stop();
+        let journal = &mut self.rig.config.journal;
+        journal.file_bytes /= 4;
+        (journal.batch_bytes_max, journal.chunk_bytes_max) = (8 * 1024, 16 * 1024);
+        self.recover();
+    }
+
     fn keep_only(&mut self, survivors: u32) {
-        assert!(adopted(&self.rig).len() > 100, "the logs share files");
+        assert!(adopted(&self.rig).len() > 70, "the logs share files");
         (survivors..10).for_each(|index| self.rig.drop_log(index));
     }
 
@@ -108,7 +155,7 @@ fn the_floor_leaves_room_and_a_deletion_frees_the_shared_files() {
     assert!(node.rig.storage.is_below_floor());
     node.keep_only(1);
     node.idle(30);
-    assert!(node.least_free > FILE_BYTES as u64 / 2 && node.has_reserve, "{}", node.least_free);
+    assert!(node.least_free > FILE_BYTES as u64 / 2 && node.reserve_bytes > 0, "{}", node.least_free);
     node.assert_free_and_working();
     assert!(node.rig.space.unwrap().dead_bytes() <= node.rig.storage.stats().segment_bytes / 4);
 }
@@ -134,7 +181,7 @@ fn a_disk_that_another_program_has_filled_is_freed_with_the_reserve_despite_cras
     for seed in 0..6 {
         let mut node = Node::new(seed, true);
         node.fill(10, 8 * FILE_BYTES as u64);
-        node.rig.disk.size = Some(node.rig.disk.used());
+        node.take_free_space();
         node.fill(10, 0);
         node.keep_only(1 + seed as u32 % 2);
         for _ in 0..seed {
@@ -142,7 +189,7 @@ fn a_disk_that_another_program_has_filled_is_freed_with_the_reserve_despite_cras
             node.crash();
         }
         node.idle(40);
-        assert!(node.has_reserve, "seed {seed}");
+        assert!(node.reserve_bytes > 0, "seed {seed}");
         node.assert_free_and_working();
     }
 }
@@ -185,7 +232,7 @@ fn a_checkpoint_without_moves_does_not_count_as_a_wanted_one() {
     node.idle(15);
     node.keep_only(1);
     node.settle();
-    node.rig.disk.size = Some(node.rig.disk.used());
+    node.take_free_space();
     node.rig.append(0, 7000, Urgency::Sync).unwrap();
     node.settle();
     let (number, before) = (node.rig.storage.checkpoint_soon(), node.rig.storage.stats().checkpoints);
@@ -198,6 +245,101 @@ fn a_checkpoint_without_moves_does_not_count_as_a_wanted_one() {
     assert!(node.rig.storage.stats().unmoved_bytes > 0 && !node.rig.storage.has_checkpoint(number));
     node.idle(30);
     assert!(node.rig.storage.has_checkpoint(number));
+}
+
+#[test]
+fn a_full_disk_is_freed_after_damage_to_the_journal() {
+    for (on_damage, crashes) in
+        [OnDamage::Truncate, OnDamage::Repair].map(|it| [(it, false), (it, true)]).concat()
+    {
+        let mut node = Node::new(7, true);
+        node.fill(10, 8 * FILE_BYTES as u64);
+        node.idle(15);
+        node.start_with_damage(on_damage);
+        node.keep_only(1);
+        node.settle();
+        node.take_free_space();
+        while node.rig.storage.stats().checkpoints == 0 {
+            assert!(node.rig.now.as_nanos() < 40_000_000_000, "no checkpoint was made with {on_damage:?}");
+            node.rig.wait(20);
+            while node.rig.storage.stats().checkpoints == 0 && node.rig.complete_one() {}
+            node.tend_reserve();
+        }
+        assert!(node.rig.storage.stats().unmoved_bytes > 0);
+        assert!(node.rig.append(0, 100, Urgency::Sync).is_err(), "appends wait for a whole checkpoint");
+        if crashes {
+            node.crash();
+        }
+        node.idle(40);
+        let slot = node.rig.storage.slot(partition(0)).unwrap();
+        let is_suspect = node.rig.storage.damage(slot).is_some_and(|damage| damage.is_tail_suspect);
+        assert_eq!(is_suspect, on_damage == OnDamage::Repair);
+        node.assert_free_and_working();
+    }
+}
+
+#[test]
+fn after_damage_no_checkpoint_passes_over_a_truncation() {
+    let mut node = Node::new(7, true);
+    node.fill(10, 8 * FILE_BYTES as u64);
+    node.idle(15);
+    node.start_with_damage(OnDamage::Truncate);
+    let (last_base, ..) = *node.rig.content(0).batches.last().unwrap();
+    node.rig.truncate(0, last_base);
+    node.keep_only(1);
+    node.settle();
+    node.take_free_space();
+    node.idle(20);
+    assert_eq!(node.rig.storage.stats().checkpoints, 0);
+    node.rig.disk.size = Some(node.rig.disk.used() + 2 * FILE_BYTES);
+    node.idle(40);
+    node.assert_free_and_working();
+}
+
+#[test]
+fn the_floor_and_the_reserve_hold_an_evacuation_of_earlier_larger_files() {
+    for has_reserve in [true, false] {
+        let mut node = Node::new(8, true);
+        node.fill(10, 8 * FILE_BYTES as u64);
+        if !has_reserve {
+            node.reserve_bytes = 0;
+        }
+        node.lower_file_size();
+        node.idle(15);
+        let space = node.rig.space.clone().unwrap();
+        let before = adopted(&node.rig).len();
+        node.keep_only(5);
+        node.settle();
+        node.take_free_space();
+        node.idle(30);
+        assert!(adopted(&node.rig).len() < before / 4, "{} of {before} are left", adopted(&node.rig).len());
+        (0..5).for_each(|index| node.rig.drop_log(index));
+        node.idle(25);
+        assert_eq!((space.floor_bytes(), node.reserve_bytes), (80 * 1024, FILE_BYTES / 4));
+    }
+}
+
+#[test]
+fn dead_bytes_are_reported_in_full_for_a_file_that_the_journal_still_has() {
+    let mut cases = 0;
+    for free_files in 12..16 {
+        let mut node = Node::new(9, true);
+        node.rig.disk.counts_journal_links = true;
+        node.fill(10, free_files * FILE_BYTES as u64);
+        node.idle(15);
+        node.crash();
+        node.idle(30);
+        let (names, files) = (adopted(&node.rig), &node.rig.disk.files);
+        let is_adopted =
+            |content: &[u8]| names.iter().any(|&name| files[&FileName::Segment(name)].content == content);
+        let journal = files.iter().filter(|(name, _)| matches!(name, FileName::Journal(_)));
+        cases += journal.filter(|(_, file)| is_adopted(&file.content)).count();
+        let shared_bytes = BTreeSet::from_iter(names.iter().map(|name| name.generation)).len() * FILE_BYTES;
+        let segments = node.rig.storage.core.logs.iter_mut().flat_map(|log| &log.segments);
+        let live_bytes: u64 = segments.filter(|it| it.is_adopted()).map(|segment| segment.bytes).sum();
+        assert_eq!(node.rig.space.unwrap().dead_bytes(), shared_bytes as u64 - live_bytes);
+    }
+    assert!(cases > 0, "the journal has kept an adopted file");
 }
 
 #[test]
