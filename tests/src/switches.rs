@@ -123,7 +123,8 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
 }
 
 fn of_space(space: Option<&SpaceScenario>, counts: &Counts) -> Vec<Switch> {
-    let reaches_floor = space.is_some_and(|run| run.fill_bytes.is_none() && !run.has_other_program);
+    let reaches_floor =
+        space.is_some_and(|run| run.has_deletion && run.fill_bytes.is_none() && !run.has_other_program);
     let has_other_program = space.is_some_and(|run| run.has_other_program);
     let has_retention = space.is_some_and(|run| run.retention_bytes.is_some());
     vec![

@@ -1,6 +1,7 @@
 //! Checks the laws of disk space, on disks that have a size:
 //!
 //! - A node's own writes leave room for internal topics and for the work that frees space.
+//! - An evacuation copies at most one journal file's worth before it frees what it has copied.
 //! - After a deletion the space returns, and producers go on.
 //! - At rest, a node's dead bytes are at most a quarter of its live ones, and the node knows them.
 
@@ -8,6 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, Offset, PartitionId};
+use highwater_shards::log::disk::SegmentName;
 
 use super::{CheckResult, broken};
 use crate::disk::SegmentFile;
@@ -15,6 +17,7 @@ use crate::records;
 use crate::sent_batches::SentBatches;
 
 pub const ROOM: &str = "room";
+pub const BUDGET: &str = "budget";
 pub const FREEING: &str = "freeing";
 pub const DEAD_BYTES: &str = "dead bytes";
 
@@ -100,6 +103,32 @@ pub fn check_room(node: NodeId, has_run_out: bool) -> CheckResult {
         let what =
             format!("node {node} has filled its own disk, so that a segment or a checkpoint found no room");
         return Err(broken(ROOM, what));
+    }
+    Ok(())
+}
+
+/// Checks the copies of adopted segments that still exist. `segments` ascend by name, so a copy precedes its original.
+pub fn check_budget(
+    node: NodeId,
+    segments: impl Iterator<Item = (SegmentName, u64)>,
+    shards: usize,
+    file_bytes: u64,
+) -> CheckResult {
+    let (mut copied, mut previous) = (0, None);
+    for (name, bytes) in segments {
+        let place = (name.partition, name.base);
+        if !name.is_adopted() {
+            previous = Some((place, bytes));
+        } else if let Some((_, copy_bytes)) = previous.take_if(|(of_copy, _)| *of_copy == place) {
+            copied += copy_bytes;
+        }
+    }
+    // A log that changes shards takes its copies along, and its former shard can make new ones.
+    let budget = file_bytes * if shards > 1 { 2 * shards as u64 } else { 1 };
+    if copied > budget {
+        let what =
+            format!("node {node} has evacuated {copied} bytes and not freed them, with a budget of {budget}");
+        return Err(broken(BUDGET, what));
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Draws the runs of the scenario `space`, in which producers fill small disks until the large topic is deleted.
+//! Draws the runs of the scenario `space`, in which producers fill small disks until the large topic is deleted,
+//! or until retention keeps up with them.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::config::{self, GROUPS_FROM, SPACE_FROM};
 use crate::config::{Config, Features, SimTopic};
 use crate::rng::Rng;
 
-/// The topic that gets seven eighths of the bytes, and is deleted.
+/// The topic that gets seven eighths of the bytes, and is deleted in most runs.
 pub const LARGE: TopicId = TopicId(1);
 pub const SURVIVOR: TopicId = TopicId(2);
 /// The partition of an internal topic. Each producer sends it a small batch once in [`INTERNAL_EVERY`].
@@ -27,11 +28,13 @@ const PRODUCERS: u32 = 2;
 pub struct SpaceScenario {
     /// The size of each node's disk.
     pub disk_bytes: u64,
+    /// Whether the large topic is deleted. If not, retention alone has to keep the disks free.
+    pub has_deletion: bool,
     /// The deletion is due when a disk holds this much, or with `None` when a producer is refused.
     pub fill_bytes: Option<u64>,
     /// How long the deletion follows after it is due.
     pub deletion_delay: Duration,
-    /// Whether another program takes all free space when the deletion is due.
+    /// Whether another program takes all free space, from when the deletion is due until it has removed its folders.
     pub has_other_program: bool,
     /// The limit of all partitions, since only logs with the same retention share files.
     pub retention_bytes: Option<u64>,
@@ -45,13 +48,17 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
     let (nodes, shards): (usize, u16) = (*r.pick(&[1, 3]), *r.pick(&[1, 2]));
     // The floor and the journals leave about two thirds of such a disk to the segments.
     let disk_bytes = (20 + 16 * u64::from(shards) + r.below(8)) * u64::from(FILE_BYTES);
-    let (fill_percent, has_other_program, has_retention) = match number % 4 {
+    let has_deletion = number % 5 != 4;
+    let (fill_percent, has_other_program, has_retention) = match number % 5 {
         0 => (None, false, false),
         1 => (r.flip().then_some(80), true, false),
-        2 => (None, false, true),
+        2 | 4 => (None, false, true),
         _ => (Some(r.range(30..90)), false, r.chance(300)),
     };
-    let large = if has_retention || r.flip() { [9, 2, 2, 1] } else { [4, 4, 3, 3] };
+    let hot = if has_deletion { 9 } else { r.range(6..10) as usize };
+    let large = if has_retention || r.flip() { [hot, 2, 2, 1] } else { [4, 4, 3, 3] };
+    // Without a deletion, all six partitions have to fit.
+    let retentions_per_disk = if has_deletion { 6..12 } else { 16..20 };
     let mut shares = Vec::new();
     for (topic, weights) in [(LARGE, &large[..]), (SURVIVOR, &[1, 1][..])] {
         for (index, &weight) in (0..).map(PartitionIndex).zip(weights) {
@@ -60,10 +67,11 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
     }
     let space = SpaceScenario {
         disk_bytes,
+        has_deletion,
         fill_bytes: fill_percent.map(|percent: u64| disk_bytes * percent / 100),
         deletion_delay: ms(r.range(1000..3000)),
         has_other_program,
-        retention_bytes: has_retention.then(|| disk_bytes / r.range(6..12)),
+        retention_bytes: has_retention.then(|| disk_bytes / r.range(retentions_per_disk)),
         shares,
     };
     let Features { kill, power_loss, blackout, clean_stop, follower_reads, .. } = features;

@@ -63,6 +63,14 @@ impl SimDisk {
         usize::try_from(fits).expect("it is at most `len`")
     }
 
+    /// Returns each name of a segment, with the size of its file. The names ascend.
+    pub fn segment_sizes(&self) -> impl Iterator<Item = (SegmentName, u64)> {
+        self.folders.files().filter_map(|(file, inode)| match file {
+            FileName::Segment(name) => Some((name, inode.borrow().len() as u64)),
+            _ => None,
+        })
+    }
+
     /// Returns the files of all segments, in no fixed order.
     pub fn segment_files(&self) -> Vec<SegmentFile> {
         let mut files = BTreeMap::new();

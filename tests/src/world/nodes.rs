@@ -255,6 +255,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.trace.at_node(node_id(node).0);
         let inbox = &self.nodes[node].hosts[usize::from(shard.0)].inbox;
         if self.config.space.is_some() && inbox.iter().any(|input| matches!(input, TurnInput::Disk(_))) {
+            self.nodes[node].check_budget(node_id(node), self.config.file_bytes)?;
+            self.nodes[node].feed_other_program();
             self.nodes[node].share_free_bytes(shard.0.into());
         }
         let host = self.nodes[node].with_folders(shard.0.into());

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use highwater_shards::ids::PartitionId;
+use highwater_shards::ids::{NodeId, PartitionId};
+use highwater_shards::log::disk::SegmentName;
 use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::time::Instant;
 
@@ -18,6 +19,8 @@ use crate::judge::Judge;
 use crate::net::node_id;
 
 pub(super) const STEP: Duration = Duration::from_secs(1);
+/// The most that the other program takes of a disk. The survivor, the journals and the floor need the rest.
+const FOREIGN_PERCENT_MAX: u64 = 55;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SpaceStage {
@@ -33,6 +36,8 @@ pub(super) struct Volume {
     bytes: u64,
     /// What the other program has taken.
     foreign_bytes: u64,
+    /// Whether the other program also takes the space that becomes free.
+    is_program_writing: bool,
     /// The size of the reserve's file, or 0 while that is missing.
     reserve_bytes: u64,
     /// What the shards of the latest incarnation share.
@@ -41,7 +46,7 @@ pub(super) struct Volume {
 
 impl Volume {
     pub fn new(bytes: u64) -> Self {
-        Self { bytes, foreign_bytes: 0, reserve_bytes: 0, space: None }
+        Self { bytes, foreign_bytes: 0, is_program_writing: false, reserve_bytes: 0, space: None }
     }
 }
 
@@ -50,6 +55,29 @@ impl<B: SimNodeBuilder> SimNode<B> {
         let volume = self.volume.as_ref()?;
         let used = SimDisk::used_bytes(self.hosts.iter().map(|host| &host.disk));
         Some(volume.bytes.saturating_sub(used + volume.foreign_bytes + volume.reserve_bytes))
+    }
+
+    fn segment_sizes(&self) -> impl Iterator<Item = (SegmentName, u64)> {
+        self.hosts.iter().flat_map(|host| host.disk.segment_sizes())
+    }
+
+    pub fn check_budget(&self, node: NodeId, file_bytes: u64) -> CheckResult {
+        space::check_budget(node, self.segment_sizes(), self.hosts.len(), file_bytes)
+    }
+
+    /// Lets the other program take what the large topic's own files give back, so that the shared ones have to be freed
+    /// without a free byte. It leaves the room of a released reserve alone, since no node could free space without that.
+    pub fn feed_other_program(&mut self) {
+        if !self.volume.as_ref().is_some_and(|volume| volume.is_program_writing) {
+            return;
+        }
+        let has_large = self.segment_sizes().any(|(name, _)| name.partition.topic == LARGE);
+        let (Some(free), Some(volume)) = (self.free_bytes(), &mut self.volume) else { return };
+        if volume.reserve_bytes > 0 && volume.foreign_bytes + free <= volume.bytes * FOREIGN_PERCENT_MAX / 100
+        {
+            volume.foreign_bytes += free;
+        }
+        volume.is_program_writing = has_large;
     }
 
     /// Tells a shard's disk what the whole node has left, before the disk carries out operations.
@@ -115,7 +143,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             SpaceStage::DeletingAt(at) if at <= self.now => {
                 self.count_before_deletion();
                 self.space_stage = SpaceStage::Freeing;
-                return self.inflict(SimFault::Metadata(ControlFault::Topics));
+                if run.has_deletion {
+                    return self.inflict(SimFault::Metadata(ControlFault::Topics));
+                }
             }
             SpaceStage::Freeing
                 if self.phase != WorldPhase::Faults && self.now >= self.healed_at + REST_MIN =>
@@ -136,7 +166,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         for (at, node) in self.nodes.iter_mut().enumerate() {
             let free = node.free_bytes().filter(|&free| run.has_other_program && free <= run.disk_bytes / 4);
             if let (Some(free), Some(volume)) = (free, &mut node.volume) {
-                volume.foreign_bytes = free;
+                (volume.foreign_bytes, volume.is_program_writing) = (free, true);
                 self.counts.disks_filled_by_another += 1;
                 self.trace
                     .note(self.now, &format!("another program takes {free} bytes of node {}", node_id(at)));
