@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result};
 use clap::Parser;
 use highwater::cli::{Cli, Command as NodeCommand};
 use highwater::service::partition;
-use highwater::{Config, Engine, Remote, Serving, Topic};
+use highwater::{Config, Engine, Reason, Remote, Serving, Topic};
 
 use self::handles::{HandleSource, HandleUser};
 use self::load::LedgerLoad;
@@ -85,7 +85,11 @@ fn serve() -> Result<()> {
                 Err(shared) => engine = shared,
             }
         };
-        engine.shutdown().await.context("the node has ended")?;
+        match engine.shutdown().await {
+            // Records with a short timeout and commits can fail during a stop. Their users note each outcome.
+            Err(error) if error.reason() == Some(Reason::Unfinished) => eprintln!("warning: {error}"),
+            stopped => stopped.context("the node has ended")?,
+        }
         // This hangs unless the stop has ended every wait.
         join_all(users)
     })

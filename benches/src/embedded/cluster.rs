@@ -10,7 +10,7 @@ use highwater::api::{ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilde
 use highwater::config::{NodeId, Setting, Sources};
 use highwater::metadata::request::{NewTopic, Reply, Request};
 use highwater::shards::ids::PartitionIndex;
-use highwater::{Config, Engine, ErrorKind, Remote, Topic};
+use highwater::{Config, Engine, ErrorKind, Reason, Remote, Topic};
 use rustix::process::{Pid, Signal};
 
 use super::args::{ClientKind, EmbeddedArgs, LeaderFault, LeaderPlace, ReaderKind};
@@ -166,7 +166,7 @@ impl BenchCluster {
     pub fn stop(&mut self) -> Result<()> {
         let is_in_users_cluster = std::mem::take(&mut self.may_have_topic) && self.folder.is_none();
         let deleted = if is_in_users_cluster { self.delete_topic() } else { Ok(()) };
-        let stopped = self.engine.take().map_or(Ok(()), |(_, engine)| engine.stop());
+        let stopped = self.engine.take().map_or(Ok(()), |(_, engine)| stop_engine(engine));
         self.peers.clear();
         if let Some(folder) = self.folder.take() {
             fs::remove_dir_all(&folder).with_context(|| folder.display().to_string())?;
@@ -194,6 +194,17 @@ impl Drop for BenchCluster {
         if let Err(error) = self.stop() {
             eprintln!("error: {error:#}");
         }
+    }
+}
+
+/// Readers may still settle jobs of the deleted topic, or look for a dead coordinator. That does not fail a run.
+fn stop_engine(engine: Engine) -> Result<(), highwater::Error> {
+    match engine.stop().map_err(highwater::Error::from) {
+        Err(error) if error.reason() == Some(Reason::Unfinished) => {
+            eprintln!("warning: {error}");
+            Ok(())
+        }
+        stopped => stopped,
     }
 }
 

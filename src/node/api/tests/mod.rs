@@ -279,6 +279,8 @@ fn partitions_that_other_nodes_lead_are_written_and_read_too() {
         producer.publish(Record::new(b"x").partition(partition)).wait().expect("it is written");
     }
     assert_eq!(read(&mut members, 6), 6);
+    // The member of the last node would look for a coordinator until the stop's time is over.
+    members.into_iter().for_each(|member| _ = member.leave().wait());
     drop(nodes);
     std::fs::remove_dir_all(&folder).expect("the folder is free");
 }
