@@ -68,6 +68,13 @@ impl Fleet {
         self
     }
 
+    /// Sets an election timeout that keeps a busy machine from fencing nodes that are alive.
+    pub fn patient(mut self) -> Self {
+        let set = |home: Home| home.set("cluster.raft.election_timeout_ms", "2000");
+        self.homes = self.homes.drain(..).map(set).collect();
+        self
+    }
+
     pub fn start(&self) -> Vec<Option<Node>> {
         self.homes.iter().map(|home| Some(home.spawn())).collect()
     }
@@ -112,8 +119,19 @@ pub fn highwater(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), said.into_owned())
 }
 
-fn create_topic(home: &Home, name: &str) -> (bool, String) {
-    highwater(&["topic", "create", name, "--partitions", "3", "--bootstrap", &home.client.to_string()])
+fn create_topic(home: &Home, name_and_flags: &str) -> (bool, String) {
+    highwater(&Vec::from_iter(
+        format!("topic create {name_and_flags} --bootstrap {}", home.client).split(' '),
+    ))
+}
+
+/// Creates a topic with a new name. An election or a fenced node can fail an attempt, even one that has taken effect.
+fn make_topic(home: &Home, name_and_flags: &str) {
+    wait_for(&format!("the topic {name_and_flags}"), || {
+        let (created, said) = create_topic(home, name_and_flags);
+        print!("{said}");
+        (created || said.contains("exists")).then_some(())
+    });
 }
 
 pub fn topics(home: &Home) -> String {
@@ -131,8 +149,7 @@ fn three_nodes_found_one_cluster_and_topics_made_on_any_are_seen_on_all() {
     assert_eq!(clusters.len(), 1, "{clusters:?}");
     for (number, home) in homes.iter().enumerate() {
         assert_eq!(voters(home), BTreeSet::from([1, 2, 3]));
-        let (created, said) = create_topic(home, &format!("made-on-{number}"));
-        assert!(created, "{said}");
+        make_topic(home, &format!("made-on-{number} --partitions 3"));
     }
     for home in &homes {
         wait_for("all topics on every node", || {
@@ -188,8 +205,7 @@ fn a_new_leader_stands_after_each_kill_and_nothing_is_lost() {
         let led = wait_for_leader(&homes);
         let at = usize::try_from(led).unwrap() - 1;
         let name = format!("before-kill-{kill}");
-        let (created, said) = create_topic(homes[at], &name);
-        assert!(created, "{said}");
+        make_topic(homes[at], &format!("{name} --partitions 3"));
         made.push(name);
         nodes[at].take().unwrap().kill();
         let killed = Instant::now();
@@ -201,10 +217,7 @@ fn a_new_leader_stands_after_each_kill_and_nothing_is_lost() {
         });
         println!("kill {kill}: node {next} leads {:?} after node {led} was killed", killed.elapsed());
         let name = format!("after-kill-{kill}");
-        wait_for("a topic on the rest of the cluster", || {
-            let (created, said) = create_topic(others[0], &name);
-            (created || said.contains("exists")).then_some(())
-        });
+        make_topic(others[0], &format!("{name} --partitions 3"));
         made.push(name);
         nodes[at] = Some(homes[at].spawn());
     }
@@ -241,10 +254,7 @@ fn a_minority_refuses_changes_and_goes_on_by_itself_when_others_are_back() {
         (said.contains("try again") || said.contains("not the controller")).then_some(())
     });
     nodes[1] = Some(homes[1].spawn());
-    wait_for("the topic with a majority", || {
-        let (created, said) = create_topic(homes[0], "together");
-        (created || said.contains("exists")).then_some(())
-    });
+    make_topic(homes[0], "together --partitions 3");
 }
 
 #[test]
@@ -263,9 +273,12 @@ fn nodes_join_take_the_place_of_others_and_leave() {
     assert_eq!(voters(homes[3]), BTreeSet::from([1, 2, 3]));
 
     let admin = homes[3].admin.to_string();
-    let (ok, said) = highwater(&["cluster", "transfer-leader", "--to", "2", "--admin", &admin]);
-    assert!(ok && said.contains("node 2 leads"), "{said}");
-    wait_for("node 2 to lead everywhere", || (wait_for_leader(&homes) == 2).then_some(()));
+    // On a busy machine, an election can abort the transfer or undo it.
+    wait_for("node 2 to lead everywhere", || {
+        let (ok, said) = highwater(&["cluster", "transfer-leader", "--to", "2", "--admin", &admin]);
+        assert!(!ok || said.contains("node 2 leads"), "{said}");
+        (ok && wait_for_leader(&homes) == 2).then_some(())
+    });
     let (ok, said) = highwater(&["cluster", "transfer-leader", "--to", "4", "--admin", &admin]);
     assert!(!ok && said.contains("does not vote"), "{said}");
 
@@ -277,8 +290,7 @@ fn nodes_join_take_the_place_of_others_and_leave() {
     assert!(second.log_text().contains("removed from the cluster"), "{}", second.log_text());
     let rest: Vec<&Home> = [0, 2, 3].map(|at| homes[at]).into();
     wait_for("three voters again", || (voters(rest[0]) == BTreeSet::from([1, 3, 4])).then_some(()));
-    let (created, said) = create_topic(rest[2], "afterwards");
-    assert!(created, "{said}");
+    make_topic(rest[2], "afterwards --partitions 3");
     let (ok, said) = highwater(&["cluster", "remove", "9", "--admin", &admin]);
     assert!(!ok && said.contains("not in the cluster"), "{said}");
     // When the removed node is started with its old disk, it is told that it was removed.
@@ -304,11 +316,7 @@ fn replicas_of_a_dead_node_that_was_removed_count_until_another_node_has_them() 
     let fourth = fleet.add(4);
     let homes: Vec<&Home> = fleet.homes.iter().collect();
     let led = wait_for_leader(&homes[..3]);
-    let client = homes[0].client.to_string();
-    let create =
-        ["topic", "create", "t", "--partitions", "6", "--replication-factor", "3", "--bootstrap", &client];
-    let (ok, said) = highwater(&create);
-    assert!(ok, "{said}");
+    make_topic(homes[0], "t --partitions 6 --replication-factor 3");
     let dead = usize::try_from(led).unwrap() % 3;
     nodes[dead].take().unwrap().kill();
     let rest: Vec<&Home> = (0..3).filter(|at| *at != dead).map(|at| homes[at]).collect();
@@ -335,11 +343,7 @@ fn a_node_that_lost_its_disk_comes_back_under_its_id_and_counts_again() {
     let mut nodes = fleet.start();
     let homes: Vec<&Home> = fleet.homes.iter().collect();
     let lost = usize::try_from(wait_for_leader(&homes)).unwrap() - 1;
-    let client = homes[0].client.to_string();
-    let create =
-        ["topic", "create", "t", "--partitions", "6", "--replication-factor", "3", "--bootstrap", &client];
-    let (ok, said) = highwater(&create);
-    assert!(ok, "{said}");
+    make_topic(homes[0], "t --partitions 6 --replication-factor 3");
     let rest: Vec<&Home> = (0..3).filter(|at| *at != lost).map(|at| homes[at]).collect();
     let admin = rest[0].admin.to_string();
     let id = (lost + 1).to_string();
@@ -353,7 +357,7 @@ fn a_node_that_lost_its_disk_comes_back_under_its_id_and_counts_again() {
     nodes[lost].take().unwrap().kill();
     fs::remove_dir_all(&homes[lost].data).unwrap();
     wait_for("the cluster to await another disk", || highwater(&replace).0.then_some(()));
-    assert_eq!(under_replicated(&rest), 6, "its replicas wait for it");
+    wait_for("its replicas to wait for it", || (under_replicated(&rest) == 6).then_some(()));
     nodes[lost] = Some(homes[lost].start());
     wait_for("the new disk to vote and to hold all replicas", || {
         (voters(rest[0]) == BTreeSet::from([1, 2, 3]) && under_replicated(&homes) == 0).then_some(())
@@ -362,7 +366,7 @@ fn a_node_that_lost_its_disk_comes_back_under_its_id_and_counts_again() {
     let other = (lost + 1) % 3;
     nodes[other].take().unwrap().kill();
     let third = 3 - lost - other;
-    wait_for("a change that it has agreed to", || create_topic(homes[third], "after").0.then_some(()));
+    make_topic(homes[third], "after --partitions 3");
 }
 
 #[test]

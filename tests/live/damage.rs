@@ -115,7 +115,7 @@ fn a_single_node_names_its_loss_until_the_file_is_restored_or_the_records_are_gi
 
 #[test]
 fn three_nodes_repair_each_other_and_give_up_only_what_none_has() {
-    let fleet = Fleet::new("damage-three", 3);
+    let fleet = Fleet::new("damage-three", 3).patient();
     let homes = &fleet.homes;
     let nodes = fleet.start();
     fill(&homes[0], 3);

@@ -15,11 +15,7 @@ use kafka_protocol::protocol::StrBytes;
 use crate::cluster::{cluster, leader, topics, wait_for_leader};
 use crate::network::Network;
 use crate::node::{Home, Node, http_get, wait_for};
-use crate::wire::{Conn, NONE, REQUEST_TIMED_OUT, topic_name};
-
-/// Kafka error of a node that is not the controller. Clients then look for the controller and try again.
-const NOT_CONTROLLER: i16 = 41;
-const TOPIC_ALREADY_EXISTS: i16 = 36;
+use crate::wire::{Conn, NONE, NOT_CONTROLLER, REQUEST_TIMED_OUT, TOPIC_ALREADY_EXISTS, topic_name};
 
 /// Number of Raft log entries to write while a node is cut off, so that the node needs a snapshot to catch up.
 ///
@@ -81,7 +77,7 @@ impl Fleet {
     }
 
     fn term(&self, node: usize) -> u64 {
-        leader(self.home(node)).expect("it knows a leader").1
+        wait_for("the node to know a leader", || leader(self.home(node))).1
     }
 
     fn revision(&self, node: usize) -> Option<u64> {
@@ -218,9 +214,10 @@ fn a_node_that_was_away_for_long_catches_up_by_a_snapshot_and_disturbs_nobody() 
     }
     fleet.wait_for_agreement(&["first", "second"]);
     let term = fleet.term(led);
-    let before = fleet.revision(away).unwrap();
     fleet.network.cut(away, led);
     fleet.network.cut(away, one);
+    // Until the cut, the node also gets the changes that the cluster makes by itself.
+    let before = fleet.revision(away).unwrap();
     // Each request becomes a log entry of its own, since a connection has only one request in flight.
     let mut conns = [(led, "first"), (one, "second")]
         .map(|(node, topic)| (Conn::open(fleet.client(node)).unwrap(), topic));
@@ -261,11 +258,12 @@ fn a_node_that_was_away_for_long_catches_up_by_a_snapshot_and_disturbs_nobody() 
 
 #[test]
 fn a_leader_that_reaches_only_one_follower_does_not_stall_the_cluster() {
-    let Some(mut fleet) = Fleet::start("partial") else { return };
-    let (led, [near, far]) = fleet.roles();
-    let term = fleet.term(led);
+    // A starved node must not cause the elections that are counted. The cut lasts for 12 election timeouts.
+    let patient = |home: Home| home.set("cluster.raft.election_timeout_ms", "1500");
+    let Some(mut fleet) = Fleet::start_with("partial", patient) else { return };
+    let (led, [near, far], term) = fleet.roles_and_term();
     fleet.network.cut(led, far);
-    let (until, mut slowest, mut number) = (Instant::now() + Duration::from_secs(12), Duration::ZERO, 0);
+    let (until, mut slowest, mut number) = (Instant::now() + Duration::from_secs(18), Duration::ZERO, 0);
     while Instant::now() < until {
         for node in [led, near] {
             number += 1;

@@ -99,8 +99,8 @@ fn an_operator_sees_dead_letters_wait_and_puts_them_back_once() {
             .unwrap()
             .contains("dlq.g")
     );
-    let queue =
-        engine.queue("g", "jobs").setting("share.auto.offset.reset", "earliest").open().wait().unwrap();
+    let builder = engine.queue("g", "jobs").setting("share.auto.offset.reset", "earliest");
+    let queue = builder.setting("share.record.lock.duration.ms", 600_000).open().wait().unwrap();
     let jobs = take(&queue, 4);
     queue.reject(&jobs[..2]).wait().unwrap();
     queue.release(&jobs[2..3]).wait().unwrap();

@@ -27,9 +27,14 @@ pub const OFFSET_OUT_OF_RANGE: i16 = 1;
 pub const CORRUPT_MESSAGE: i16 = 2;
 pub const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 pub const MESSAGE_TOO_LARGE: i16 = 10;
+pub const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
+pub const COORDINATOR_NOT_AVAILABLE: i16 = 15;
 pub const INVALID_TOPIC: i16 = 17;
 pub const INVALID_REQUIRED_ACKS: i16 = 21;
 pub const UNSUPPORTED_VERSION: i16 = 35;
+pub const TOPIC_ALREADY_EXISTS: i16 = 36;
+/// Clients then look for the controller and try again.
+pub const NOT_CONTROLLER: i16 = 41;
 pub const INVALID_REQUEST: i16 = 42;
 pub const UNSUPPORTED_FOR_MESSAGE_FORMAT: i16 = 43;
 pub const OUT_OF_ORDER_SEQUENCE: i16 = 45;
@@ -141,9 +146,7 @@ impl<S: Read + Write> Conn<S> {
             .with_num_partitions(partitions)
             .with_replication_factor(1)
             .with_configs(topic_configs(configs));
-        let request = CreateTopicsRequest::default().with_topics(vec![topic]).with_timeout_ms(60_000);
-        let answer = self.call(5, &request).unwrap();
-        assert_eq!(answer.topics[0].error_code, NONE, "create {name}: {:?}", answer.topics[0].error_message);
+        self.create(topic);
         for partition in 0..partitions {
             wait_for("a new partition to serve", || {
                 (self.list_offset(name, partition, LATEST).unwrap().0 == NONE).then_some(())
@@ -170,9 +173,23 @@ impl<S: Read + Write> Conn<S> {
             .with_replication_factor(-1)
             .with_assignments(assignments.collect())
             .with_configs(topic_configs(configs));
+        self.create(topic);
+    }
+
+    /// Repeats the request while the metadata has no leader. An earlier attempt may then have created the topic.
+    fn create(&mut self, topic: CreatableTopic) {
         let request = CreateTopicsRequest::default().with_topics(vec![topic]).with_timeout_ms(60_000);
-        let answer = self.call(5, &request).unwrap();
-        assert_eq!(answer.topics[0].error_code, NONE, "{name}: {:?}", answer.topics[0].error_message);
+        let mut is_in_doubt = false;
+        wait_for("a topic to be created", || {
+            let answer = self.call(5, &request).unwrap();
+            match answer.topics[0].error_code {
+                NONE => return Some(()),
+                TOPIC_ALREADY_EXISTS if is_in_doubt => return Some(()),
+                NOT_CONTROLLER | REQUEST_TIMED_OUT => is_in_doubt = true,
+                _ => panic!("{:?}", answer.topics[0]),
+            }
+            None
+        });
     }
 
     /// Asks ListOffsets for a timestamp, such as [`EARLIEST`] or [`LATEST`]. Returns the error code and the offset.
@@ -194,7 +211,12 @@ impl<S: Read + Write> Conn<S> {
             .with_transaction_timeout_ms(60_000)
             .with_producer_id((-1).into())
             .with_producer_epoch(-1);
-        let answer = self.call(4, &request)?;
+        // A node gets its block of ids from the metadata, which can be without a leader for a moment.
+        let passing = [COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, REQUEST_TIMED_OUT];
+        let answer = wait_for("a producer id", || match self.call(4, &request) {
+            Ok(answer) if passing.contains(&answer.error_code) => None,
+            outcome => Some(outcome),
+        })?;
         assert_eq!(answer.error_code, NONE);
         Ok((answer.producer_id.0, answer.producer_epoch))
     }
