@@ -309,6 +309,9 @@ impl NodeError {
     pub fn exit_status(&self) -> ExitStatus {
         match self {
             Self::MetadataDamaged { status, .. } => *status,
+            Self::Handles(error) if error.reason() == Some(crate::handle::Reason::Unfinished) => {
+                ExitStatus::Unreachable
+            }
             Self::DataDir(_)
             | Self::Shards(_)
             | Self::Admin { .. }
@@ -336,9 +339,8 @@ impl NodeError {
             | Self::Reshard(_)
             | Self::Shard { .. }
             | Self::Control(_)
-            | Self::Handles(_)
             | Self::Late(_) => ExitStatus::Storage,
-            Self::ShardPanicked { .. } | Self::ControlPanicked => ExitStatus::Storage,
+            Self::ShardPanicked { .. } | Self::ControlPanicked | Self::Handles(_) => ExitStatus::Storage,
         }
     }
 
