@@ -4,12 +4,15 @@
 //! Metadata no longer lists. If the dropped broker was a group's coordinator, the client stalls for minutes. If the
 //! broker stays listed, the client tries to connect, fails, and looks up the new coordinator.
 //!
+//! Other clients get Kafka's answer, which lacks such a node. To list groups they ask every broker, and Java waits a
+//! minute for one that does not answer.
+//!
 //! This module is pure and runs on each shard core.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_metadata::image::{Image, NodeInfo};
+use highwater_metadata::image::{Image, NodeInfo, Topic};
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 use imbl::OrdMap;
@@ -18,6 +21,30 @@ use litemap::LiteMap;
 /// How long Metadata responses still name a node after it has stopped. Most restarts take less time, and a longer time
 /// would keep clients retrying a dead host.
 const LISTED_AFTER_STOP_FOR: Duration = Duration::from_secs(60);
+
+/// How the names of some other clients begin. Programs give librdkafka names of their own, so it has no such list.
+const OTHER_SOFTWARE: [&str; 6] =
+    ["apache-kafka-java", "kgo", "sarama", "kafka-python", "aiokafka", "rpconsole"];
+
+/// Whether a client that gives this name in ApiVersions may be librdkafka, which always gives one.
+pub(super) fn may_be_librdkafka(software: &str) -> bool {
+    let begins_with =
+        |other: &&str| software.get(..other.len()).is_some_and(|it| it.eq_ignore_ascii_case(other));
+    !software.is_empty() && !OTHER_SOFTWARE.iter().any(begins_with)
+}
+
+/// Whether a client other than librdkafka, which has asked for `topics`, is told of `node`.
+///
+/// A node that stops is fenced only after it has closed its connections. It leaves the list once it has handed its
+/// partitions over, so that a client which has just got the list still reaches it.
+pub(super) fn is_needed<'a>(
+    node: &NodeInfo,
+    image: &'a Image,
+    topics: impl Iterator<Item = &'a Arc<Topic>>,
+) -> bool {
+    let leads = |topic: &Arc<Topic>| topic.partitions.iter().any(|state| state.leader == Some(node.id));
+    node.is_active() || (!node.fenced && image.internal_topics().chain(topics).any(leads))
+}
 
 #[derive(Debug, Default)]
 pub(super) struct ListedBrokers {

@@ -14,6 +14,7 @@ use super::api::ApiKey;
 use super::coordinator::create;
 use super::errors::ErrorCode;
 use super::features;
+use super::listed_brokers::{is_needed, may_be_librdkafka};
 use super::listener::Listener;
 use super::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use super::messages::cluster::{DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse};
@@ -31,12 +32,15 @@ use highwater_metadata::request::{NewTopic, Refusal, Reply};
 use highwater_metadata::slots::{is_internal, new_internal_topic};
 use highwater_metadata::topic_name;
 
+/// Answers ApiVersions, and notes in `lists_stopped` what the client's software needs.
 pub(super) fn api_versions(
     image: &Image,
     header: &RequestContext,
     r: &mut Reader<'_>,
+    lists_stopped: &mut bool,
 ) -> Result<ResponseParts, DecodeError> {
-    let _: ApiVersionsRequest = header.body(r)?;
+    let request: ApiVersionsRequest = header.body(r)?;
+    *lists_stopped = may_be_librdkafka(&request.client_software_name);
     let api_keys = ApiKey::ALL.iter().copied().map(version_range).collect();
     Ok(header.answer(&ApiVersionsResponse { api_keys, ..features::describe(image) }))
 }
@@ -153,7 +157,7 @@ fn answer(
         ..MetadataResponseTopic::default()
     };
     let listed = request.topics.as_ref().filter(|topics| header.v.number > 0 || !topics.is_empty());
-    let topics = match listed {
+    let topics: Vec<MetadataResponseTopic> = match listed {
         None => image
             .topics()
             .filter(|topic| kafka.allows(image, header, Operation::Describe, Resource::Topic(&topic.name)))
@@ -181,7 +185,11 @@ fn answer(
             })
             .collect(),
     };
-    let nodes = image.nodes.values().filter(|node| kafka.listed.names(node, header.arrived));
+    // Clients refuse an empty list.
+    let lists_stopped = header.lists_stopped || !image.nodes.values().any(|node| node.is_active());
+    let named = topics.iter().filter_map(|topic| image.topic_by_id(topic.topic_id));
+    let nodes = image.nodes.values().filter(|node| lists_stopped || is_needed(node, image, named.clone()));
+    let nodes = nodes.filter(|node| kafka.listed.names(node, header.arrived));
     let response = MetadataResponse {
         brokers: nodes
             .flat_map(|node| {

@@ -211,6 +211,8 @@ pub(super) struct RequestContext {
     pub is_over_quota: bool,
     /// Whether the request may wait for newer metadata before it starts.
     pub may_postpone: bool,
+    /// Whether Metadata names the nodes that have just stopped (see `listed_brokers.rs`).
+    pub lists_stopped: bool,
 }
 
 /// Number of low bits of a [`Token`] that hold a partition's position within its request. The high bits hold the

@@ -86,6 +86,8 @@ pub struct Session {
     /// When this client began asking for metadata while the controller was unreachable. A client that keeps asking is
     /// disconnected (see `controller_contact.rs`). The value is ignored while the controller is reachable.
     first_lookup: Instant,
+    /// Whether the client may be librdkafka, for which Metadata names the nodes that have just stopped.
+    lists_stopped: bool,
     /// Whether a request could not be decoded. Later requests do not start, and the connection is closed once all
     /// earlier requests are answered.
     ends: bool,
@@ -188,7 +190,8 @@ impl Front for Kafka {
 
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Session {
         Session {
-            peer,
+            // A listener for both families sees the clients of IPv4 at mapped addresses.
+            peer: SocketAddr::new(peer.ip().to_canonical(), peer.port()),
             login: LoginState::open(self, cx, peer),
             next: 0,
             produces: VecDeque::new(),
@@ -204,6 +207,7 @@ impl Front for Kafka {
             validated: None,
             meter: None,
             first_lookup: Instant::ZERO,
+            lists_stopped: true,
             ends: false,
             closed: false,
         }

@@ -114,6 +114,7 @@ impl Kafka {
             throttle_ms: 0,
             is_over_quota: false,
             may_postpone,
+            lists_stopped: session.lists_stopped,
         };
         if !api.supports(version) {
             if api != ApiKey::ApiVersions {
@@ -267,7 +268,9 @@ impl Kafka {
             | ApiKey::DeleteShareGroupOffsets => {
                 shares::start(self, cx, &header, r, (session.peer, client_id))?.boxed(ExclusiveRequest::Share)
             }
-            ApiKey::ApiVersions => RequestStep::Answer(metadata::api_versions(cx.view, &header, r)?),
+            ApiKey::ApiVersions => {
+                RequestStep::Answer(metadata::api_versions(cx.view, &header, r, &mut session.lists_stopped)?)
+            }
             ApiKey::DescribeCluster => {
                 RequestStep::Answer(metadata::describe_cluster(self, cx.view, &header, r)?)
             }

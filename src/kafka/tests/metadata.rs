@@ -159,6 +159,46 @@ fn a_partition_whose_leader_is_gone_says_so() {
 }
 
 #[test]
+fn a_stopped_node_is_listed_only_for_what_may_be_librdkafka() {
+    for (software, expected) in [
+        ("librdkafka", &[1, 2][..]),
+        ("confluent-kafka-python", &[1, 2]),
+        ("a-name-of-the-program", &[1, 2]),
+        ("apache-kafka-java", &[1]),
+        ("kgo", &[1]),
+        ("", &[1]),
+    ] {
+        let mut client = Client::new();
+        client.kafka.on_view(client.now, &client.view);
+        let hello = ApiVersionsRequest { client_software_name: software.into(), ..Default::default() };
+        client.request(3, 1, &hello);
+        client.response::<ApiVersionsRequest>(3);
+        let mut listed_without = |node| {
+            fence(Arc::make_mut(&mut client.view), node);
+            client.kafka.on_view(client.now, &client.view);
+            client.request(12, 2, &about(vec![]));
+            Vec::from_iter(client.response::<MetadataRequest>(12).1.brokers.iter().map(|it| it.node_id))
+        };
+        assert_eq!(listed_without(2), expected, "{software}");
+        assert_eq!(listed_without(1), [1, 2], "the list is never empty");
+    }
+}
+
+#[test]
+fn java_is_told_of_a_stopping_node_only_as_the_leader_of_a_topic_that_it_asks_for() {
+    let mut client = Client::new();
+    let hello = ApiVersionsRequest { client_software_name: "apache-kafka-java".into(), ..Default::default() };
+    client.request(3, 1, &hello);
+    client.response::<ApiVersionsRequest>(3);
+    Arc::make_mut(Arc::make_mut(&mut client.view).nodes.get_mut(&NodeId(2)).unwrap()).stopping = true;
+    for (topics, expected) in [(Some(Vec::new()), &[1][..]), (None, &[1, 2])] {
+        client.request(12, 2, &MetadataRequest { topics, ..MetadataRequest::default() });
+        let brokers = client.response::<MetadataRequest>(12).1.brokers;
+        assert_eq!(Vec::from_iter(brokers.iter().map(|it| it.node_id)), expected);
+    }
+}
+
+#[test]
 fn a_node_that_restarts_stays_in_the_list_of_brokers() {
     let mut client = Client::new();
     let listed = |client: &mut Client, after_s: u64, change: fn(&mut Image)| {
