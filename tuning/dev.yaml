@@ -3,6 +3,8 @@
 # One shard, nothing pinned, no spinning, little memory and disk. Durability stays as it is: an acknowledged record is
 # on disk here too, so what works with this profile works with the others.
 #
+# On a disk of 128 MiB or less, the journal files shrink as the default ones do.
+#
 # Consumers begin at once: a group does not wait for further members.
 #
 # Use: `profile: dev` in the file, HIGHWATER_PROFILE=dev, or --set profile=dev.

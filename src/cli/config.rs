@@ -163,7 +163,8 @@ impl NodesArgs {
 fn from_kafka(file: &Path) -> Result<String, Failure> {
     let mut properties = read_kafka_file(file)?;
     add_default_listener(&mut properties);
-    let translation = translate(properties, NodeHints::default()).map_err(|why| refused(why.to_string()))?;
+    let hints = NodeHints { has_dual_stack: super::image::has_dual_stack(), ..NodeHints::default() };
+    let translation = translate(properties, hints).map_err(|why| refused(why.to_string()))?;
     if translation.keys.iter().all(|key| key.source.origin == Origin::Default) {
         let why = "has none of a Kafka broker's settings that have a counterpart, such as `log.dirs=` or `listeners=`";
         return Err(refused(format!("{} {why}", file.display())));

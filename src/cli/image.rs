@@ -1,25 +1,24 @@
-//! Configures a node in the image, which may have taken the place of Apache's or Bitnami's image of Kafka.
+//! Configures a node in the image, which may have taken the place of an image of Kafka.
 //!
 //! Kafka's variables outrank the entry point's flags, and the user's own keys outrank both. They apply only to a data
 //! directory that was first made with them. An older node has run without them, and would get another id, another
-//! directory or a shorter retention.
+//! directory or a shorter retention. For the same reason, a directory keeps the rules of translation that it was made with.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use super::config_file::{load_or_refuse, read_kafka_file};
+use super::marker::{self, holds_node};
 use super::output::refused;
-use highwater_base::error::{ExitStatus, Failure};
+use highwater_base::error::Failure;
 use highwater_node::config::from_kafka::{
-    NodeHints, Property, Translation, add_default_listener, read_variables, translate,
+    NodeHints, Property, Rules, Translation, add_default_listener, read_debezium_variables, read_variables,
+    translate,
 };
-use highwater_node::config::{LoadedConfig, Origin, Setting, Sources, load_over, own_keys};
-use highwater_node::runtime::data_dir::LOCK;
+use highwater_node::config::{Config, LoadedConfig, Origin, Setting, Sources, load_over, own_keys};
 
-/// An empty file in a data directory that was first made with Kafka's settings.
-const MARKER: &str = "from-kafka";
 /// Where the users of Kafka's images mount a properties file.
 const PROPERTIES_FILES: [&str; 5] = [
     "/mnt/shared/config/server.properties",
@@ -29,8 +28,13 @@ const PROPERTIES_FILES: [&str; 5] = [
     "/etc/kafka/server.properties",
 ];
 /// Where they mount a volume without setting `log.dirs`.
-const DATA_DIRS: [&str; 4] =
-    ["/bitnami/kafka/data", "/var/lib/kafka/data", "/tmp/kraft-combined-logs", "/tmp/kafka-logs"];
+const DATA_DIRS: [&str; 5] = [
+    "/bitnami/kafka/data",
+    "/var/lib/kafka/data",
+    "/tmp/kraft-combined-logs",
+    "/tmp/kafka-logs",
+    "/kafka/data",
+];
 /// The search for a data directory goes this deep into a volume, and looks at this many entries of a folder.
 const SEARCH_DEPTH_MAX: usize = 2;
 const SEARCH_ENTRIES_MAX: usize = 256;
@@ -60,7 +64,7 @@ pub(super) fn load(sources: &Sources) -> Result<NodeConfig, Failure> {
     let is_mounted = |dir: &&str| volume_of(Path::new(dir)).is_some_and(|at| !own_dir.starts_with(at));
     let volume = DATA_DIRS.into_iter().find(is_mounted);
     let named_dir = own_keys(sources).remove(DATA_DIR).map(|(value, _)| PathBuf::from(value));
-    let is_marked = [own_dir].into_iter().chain(named_dir.as_deref()).any(|dir| dir.join(MARKER).exists());
+    let is_marked = [own_dir].into_iter().chain(named_dir.as_deref()).any(|dir| marker::path(dir).exists());
     let mut config = load_layers(sources, own_dir, volume, is_marked)?;
 
     let data_dir = &config.loaded.config.storage.data_dir;
@@ -94,25 +98,74 @@ fn load_layers(
     volume: Option<&str>,
     is_marked: bool,
 ) -> Result<NodeConfig, Failure> {
-    let variables = read_variables(&sources.env);
+    let prefixed = read_variables(&sources.env);
+    let variables = [read_debezium_variables(&sources.env, &prefixed), prefixed].concat();
     let file = PROPERTIES_FILES.iter().map(Path::new).find(|path| path.is_file());
     let labels: Vec<String> =
         variables.iter().map(Property::label).chain(file.map(|path| path.display().to_string())).collect();
-    if is_older(own_dir) || (labels.is_empty() && volume.is_none() && !is_marked) {
+    if marker::read(own_dir)?.is_none() || (labels.is_empty() && volume.is_none() && !is_marked) {
         return without_kafkas(sources, &labels);
     }
     let mut properties = file.map(read_kafka_file).transpose()?.unwrap_or_default();
     properties.extend(variables);
     // A node never leaves its data behind because a variable or a volume was added.
     let kept_dir = holds_node(own_dir).then_some(own_dir);
-    let config = with_kafkas(sources, properties, kept_dir, volume)?;
-    let data_dir = &config.loaded.config.storage.data_dir;
-    if !is_older(data_dir) {
-        return Ok(config);
+    let load_by = |rules, has_data| {
+        with_kafkas(
+            sources,
+            properties.clone(),
+            kept_dir,
+            volume,
+            NodeHints { rules, has_data, ..NodeHints::default() },
+        )
+    };
+    // The settings lead to the directory, and its marker says how to read them. So each reading looks for its node.
+    let (first, second) = (load_by(Rules::First, true), load_by(Rules::Second, true));
+    let dir_of = |config: &Result<NodeConfig, Failure>| {
+        config.as_ref().ok().map(|it| it.loaded.config.storage.data_dir.clone()).filter(|dir| holds_node(dir))
+    };
+    let Some(data_dir) = dir_of(&first).or_else(|| dir_of(&second)) else {
+        return load_by(Rules::Second, false);
+    };
+    match marker::read(&data_dir)? {
+        Some(Rules::First) if first.is_ok() && dir_of(&first).is_none() => Err(refused(format!(
+            "{0} was made by an older release, which does not read these settings as leading there: set \
+             HIGHWATER_STORAGE_DATA_DIR to {0}",
+            data_dir.display()
+        ))),
+        Some(Rules::First) => first.map(|mut config| {
+            config.loaded.warnings.push(warn_of_first_rules(&config, &second));
+            config
+        }),
+        Some(_) => second,
+        None => {
+            let mut sources = sources.clone();
+            sources.flags.push(setting(DATA_DIR, data_dir.display()));
+            without_kafkas(&sources, &labels)
+        }
     }
-    let mut sources = sources.clone();
-    sources.flags.push(setting(DATA_DIR, data_dir.display()));
-    without_kafkas(&sources, &labels)
+}
+
+/// Says how the node differs from a new one with the same settings, which would have the configuration `second`.
+fn warn_of_first_rules(first: &NodeConfig, second: &Result<NodeConfig, Failure>) -> String {
+    let difference = match second {
+        Err(failure) => format!("would be refused ({})", failure.message.trim().replace('\n', "; ")),
+        Ok(second) => {
+            let is_new = |key: &&String| !first.translated.iter().flatten().any(|old| old == *key);
+            let keys = Vec::from_iter(second.translated.iter().flatten().filter(is_new).map(String::as_str));
+            format!("would get {}", if keys.is_empty() { "the same keys".into() } else { keys.join(", ") })
+        }
+    };
+    let data_dir = &first.loaded.config.storage.data_dir;
+    format!(
+        "{} was made by an older release, which read some of Kafka's settings otherwise than Kafka does, and the node \
+         keeps its addresses and its rules of access. A new node {}. To read the settings as a new node does, write {} \
+         into {}",
+        data_dir.display(),
+        difference.replace(char::is_control, " "),
+        marker::VERSION,
+        marker::path(data_dir).display()
+    )
 }
 
 fn without_kafkas(sources: &Sources, labels: &[String]) -> Result<NodeConfig, Failure> {
@@ -142,14 +195,22 @@ fn with_kafkas(
     mut properties: Vec<Property>,
     kept_dir: Option<&Path>,
     volume: Option<&str>,
+    hints: NodeHints<'_>,
 ) -> Result<NodeConfig, Failure> {
-    if properties.iter().any(Property::is_bitnamis) {
+    if properties.iter().any(|it| it.is_bitnamis() || (it.is_debeziums() && hints.rules != Rules::First)) {
         add_default_listener(&mut properties);
     }
     properties.retain(|it| !CLUSTER_IDS.contains(&&*it.label()));
     let (own, own_host) = (own_keys(sources), own_address());
     let wants_cluster = own.get("cluster.mode").is_some_and(|(mode, _)| mode.eq_ignore_ascii_case("cluster"));
-    let hints = NodeHints { own_host: own_host.as_deref(), is_member: wants_cluster };
+    let hints = NodeHints {
+        own_host: own_host.as_deref(),
+        is_member: wants_cluster,
+        has_dual_stack: has_dual_stack(),
+        own_keys: &Vec::from_iter(own.keys().copied()),
+        env: &sources.env,
+        ..hints
+    };
     let mut kafkas = translate(properties, hints).map_err(|why| refused(why.to_string()))?;
     yield_to(&own, wants_cluster, &mut kafkas);
 
@@ -265,8 +326,11 @@ pub(super) fn unread_variables(env: &[(String, String)]) -> Option<String> {
 }
 
 /// Refuses a directory of Kafka's. The node would look empty there, and Kafka would not start beside the node's files.
-pub(super) fn check_not_kafkas(data_dir: &Path) -> Result<(), Failure> {
-    if holds_node(data_dir) || !data_dir.join("meta.properties").exists() {
+pub(super) fn check_not_kafkas(config: &Config) -> Result<(), Failure> {
+    let data_dir = &config.storage.data_dir;
+    // Debezium's image has a folder for each id.
+    let dirs = [data_dir.clone(), data_dir.join(config.cluster.node_id.0.to_string())];
+    if holds_node(data_dir) || dirs.iter().all(|dir| !dir.join("meta.properties").exists()) {
         return Ok(());
     }
     Err(refused(format!(
@@ -276,38 +340,19 @@ pub(super) fn check_not_kafkas(data_dir: &Path) -> Result<(), Failure> {
     )))
 }
 
-/// Records that Kafka's settings apply to `data_dir`. The mark must be durable before the node's first file.
-pub(super) fn mark(data_dir: &Path) -> Result<(), Failure> {
-    let marker = data_dir.join(MARKER);
-    if marker.exists() {
-        return Ok(());
-    }
-    let marked = fs::create_dir_all(data_dir)
-        .and_then(|()| File::create(marker)?.sync_all())
-        .and_then(|()| File::open(data_dir)?.sync_all());
-    marked.map_err(|error| {
-        let (dir, user) = (data_dir.display(), rustix::process::getuid().as_raw());
-        let why = format!("the data directory {dir} cannot be used: {error}; mount a volume there that user {user} may write");
-        Failure::new(ExitStatus::Environment, why)
-    })
+/// Whether the kernel has IPv6, and lets a socket for all its addresses take IPv4 too.
+pub(super) fn has_dual_stack() -> bool {
+    fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "0")
 }
 
 fn setting(path: &str, value: impl ToString) -> Setting {
     Setting { path: path.into(), value: value.to_string(), flag: "the image".into() }
 }
 
-fn holds_node(dir: &Path) -> bool {
-    [LOCK, highwater_store::FILE_NAME].iter().any(|name| dir.join(name).exists())
-}
-
-fn is_older(dir: &Path) -> bool {
-    holds_node(dir) && !dir.join(MARKER).exists()
-}
-
 /// Returns a directory on some volume that holds a node which was made with Kafka's settings.
 fn find_marked_node() -> Option<PathBuf> {
     fn search(dir: &Path, depth: usize) -> Option<PathBuf> {
-        if dir.join(MARKER).exists() && holds_node(dir) {
+        if marker::path(dir).exists() && holds_node(dir) {
             return Some(dir.into());
         }
         let depth = depth.checked_sub(1)?;

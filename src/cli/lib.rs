@@ -30,6 +30,7 @@ mod hedging;
 mod image;
 pub mod log_inspect;
 pub mod logging;
+mod marker;
 #[cfg(feature = "mirror")]
 mod mirror;
 mod moves;

@@ -188,7 +188,11 @@ fn greeting(config: &Config, addresses: &Addresses) -> String {
         text += &format!("the cluster in a browser on {scheme}://{admin}/\n");
     }
     let plain = listeners.iter().find(|it| !it.protocol.has_tls() && !it.protocol.has_sasl());
-    if let Some(clients) = plain.map(|listener| listener.addr) {
+    if let Some(listener) = plain {
+        let advertised = listener.advertised.as_ref().filter(|_| listener.addr.ip().is_unspecified());
+        let clients = advertised.map_or_else(|| listener.addr.to_string(), ToString::to_string);
+        // A shell would take the brackets of an IPv6 address for a pattern.
+        let clients = if clients.starts_with('[') { format!("'{clients}'") } else { clients };
         text += &format!(
             "ready; try:  echo hello | kcat -b {clients} -t greetings -P  &&  kcat -b {clients} -t greetings -C -e\n"
         );

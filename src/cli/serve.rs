@@ -7,6 +7,7 @@ use clap::Args;
 
 use super::config_file::{load_or_refuse, with_file};
 use super::image::{self, NodeConfig};
+use super::marker;
 use super::values::key_and_value;
 use highwater_base::error::Failure;
 use highwater_node::config::{LoadedConfig, LogFormat, Setting, Sources, log_format};
@@ -92,10 +93,9 @@ impl ServeArgs {
             if !self.overrides.in_image {
                 config.loaded.warnings.extend(image::unread_variables(&self.overrides.sources().env));
             }
-            let data_dir = &config.loaded.config.storage.data_dir;
-            image::check_not_kafkas(data_dir)?;
+            image::check_not_kafkas(&config.loaded.config)?;
             if config.translated.is_some() {
-                image::mark(data_dir)?;
+                marker::write(&config.loaded.config.storage.data_dir)?;
             }
             Ok(config)
         };

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Starts Apache Kafka and a node, and compares their answers to the same requests:
+# Compares how Apache Kafka and a node read the same settings. Then starts both, and compares their answers to the same requests:
 #
 #   tests/differential/run.sh HIGHWATER [--seeds 10] [--requests 5000] [--first-seed 1]
 #
@@ -63,6 +63,8 @@ share.coordinator.state.topic.min.isr=1
 share.coordinator.write.timeout.ms=60000
 END
 java=("${JAVA_HOME:+$JAVA_HOME/bin/}java" -Xmx512m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Djava.io.tmpdir="$work" -cp "$lib/*")
+ZONE=east "${java[@]}" "$here/Settings.java" "$highwater" "$work/settings" 2> "$work/settings.log"
+
 # With eligible leader replicas, Kafka would set a cluster-wide min.insync.replicas that cannot be removed.
 "${java[@]}" kafka.tools.StorageTool format --cluster-id AAAAAAAAAAAAAAAAAAAAAA --config "$work/kafka.properties" \
   --feature eligible.leader.replicas.version=0 > "$work/kafka.log" 2>&1

@@ -149,6 +149,7 @@ class Container:
     def __init__(self, test, hostname, env=None, mounts=None, profile=WITHOUT_IO_URING):
         number = next(self.numbers)
         self.test, self.hostname, self.profile, self.user = test, hostname, profile, test.image.user
+        self.group = test.image.group
         self.name, self.ip, self.env = f"c{number}", f"192.0.2.{number}", IMAGE_ENV | (env or {})
         self.root, self.log = test.work / self.name, test.work / f"{self.name}.log"
         run("ip", "-batch", "-", input=f"netns add {self.name}\nlink add name {self.name} up master br0 type veth peer eth0 netns {self.name}\n")
@@ -184,7 +185,7 @@ class Container:
         # A node takes a shard for each core, which would make the tests slow on a large host.
         os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])
         os.setgroups([])
-        os.setgid(self.test.image.group)
+        os.setgid(self.group)
         os.setuid(self.user)
         confine(self.profile)
 

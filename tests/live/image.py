@@ -3,6 +3,8 @@
 
 import json
 import socket
+import struct
+from pathlib import Path
 
 from containers import (
     PROFILE,
@@ -39,6 +41,29 @@ class Image(Isolated):
         self.assertIn("hello", node.exec("highwater", "topic", "consume", "t", "--timeout", "300"))
         # Volumes of older images have the data there.
         self.assertTrue((node.mounts["/var/lib/highwater"] / "data/LOCK").exists())
+
+    def test_a_made_up_user_in_group_0_runs_a_small_node_on_a_small_disk(self):
+        # As the kubelet does, this gives the volume the owner and the mode that the image has for its folder.
+        volume, folder = self.work / "volume", (self.image.root / "var/lib/highwater").stat()
+        volume.mkdir()
+        run("mount", "-t", "tmpfs", "-o", f"size=64m,uid={folder.st_uid},gid={folder.st_gid},mode={folder.st_mode & 0o777:o}", "tmpfs", volume)
+        self.addCleanup(run, "umount", "--lazy", volume)
+        node = Container(self, "broker", {"HIGHWATER_PROFILE": "dev"}, {"/var/lib/highwater": volume})
+        node.user, node.group = 1_000_650_000, 0
+        node.start().wait_until_ok()
+        node.exec("highwater", "topic", "create", "t", "--timeout", str(SECONDS_MAX))
+        node.exec("highwater", "topic", "produce", "t", "--timeout", str(SECONDS_MAX), input="hello\n")
+        wait_for("the ready line", lambda: "ready; try" in node.log.read_text())
+        node.stop()
+        self.assertIn("kcat -b broker:9092", node.log.read_text())
+        self.assertIn("the write-ahead log takes 8 MiB now", node.log.read_text())
+        self.assertNotRegex(node.log.read_text(), "ERROR|is full")
+
+    def test_errors_name_port_0_and_a_no_break_space(self):
+        (self.work / "node.yaml").write_text("cluster:\n\u00a0\u00a0rack: a\n", encoding="utf-8")
+        node = Container(self, ID, mounts={"/node.yaml": self.work / "node.yaml"})
+        self.assertIn("port 0 is not accepted", node.exec("highwater", "--listen", "127.0.0.1:0", status=1))
+        self.assertIn("line 2: this line has a no-break space", node.exec("highwater", "config", "check", "/node.yaml", status=1))
 
     def test_the_profile_allows_io_uring_and_variables_apply(self):
         env = {"HIGHWATER_CLUSTER_CLIENT_ADDR_ADVERTISED": "localhost:19092", "HIGHWATER_ADMIN_ACCESS": "open"}
@@ -91,6 +116,15 @@ def apache(number=1, host="broker", voters="1@broker:29093", published=9092):
     }
 
 
+def count_brokers(ip, software):
+    """Returns how many brokers Metadata names to a client of this software."""
+    with socket.create_connection((ip, 9092), SECONDS_MAX) as connection, connection.makefile("rb") as answers:
+        for key, version, body in (18, 3, bytes([0, len(software) + 1]) + software + b"\x021\x00"), (3, 1, bytes(4)):
+            connection.sendall(struct.pack(">ihhih", 10 + len(body), key, version, 0, -1) + body)
+            answer = answers.read(int.from_bytes(answers.read(4), "big"))
+        return int.from_bytes(answer[4:8], "big")
+
+
 BITNAMI = {
     "KAFKA_CFG_NODE_ID": "0",
     "KAFKA_CFG_PROCESS_ROLES": "controller,broker",
@@ -100,6 +134,14 @@ BITNAMI = {
     "KAFKA_CFG_ADVERTISED_LISTENERS": "PLAINTEXT://:9092",
     "KAFKA_CFG_LISTENER_SECURITY_PROTOCOL_MAP": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT",
 }
+DEBEZIUM = {
+    "NODE_ROLE": "combined",
+    "NODE_ID": "2",
+    "KAFKA_CONTROLLER_QUORUM_VOTERS": "2@kafka:9093",
+    "KAFKA_LISTENERS": "PLAINTEXT://kafka:9092,CONTROLLER://kafka:9093",
+    "KAFKA_ADVERTISED_LISTENERS": "PLAINTEXT://kafka:9092",
+}
+AUTHORIZER = {"KAFKA_AUTHORIZER_CLASS_NAME": "org.apache.kafka.metadata.authorizer.StandardAuthorizer"}
 # The admin page shows the settings of a topic.
 PAGE = {"HIGHWATER_ADMIN_ACCESS": "open"}
 MONTH_MS = str(730 * 3600 * 1000)
@@ -155,6 +197,58 @@ class InKafkasPlace(Isolated):
         partition = json.loads(kcat("localhost:20003", "-L", "-J", "-t", "t"))["topics"][0]["partitions"][0]
         self.assertEqual(len(partition["replicas"]), 3)
         self.assertIn("HIGHWATER_SECURITY_CLUSTER_SECRET", nodes[0].log.read_text())
+
+        # Java asks each listed broker for its groups. Only librdkafka needs a stopped one in the list.
+        nodes[2].stop()
+        wait_for("Java's list to lack the node", lambda: count_brokers(nodes[0].ip, b"apache-kafka-java") < 3)
+        self.assertEqual(count_brokers(nodes[0].ip, b"librdkafka"), 3)
+
+    def test_debeziums_single_node_keeps_its_id_and_its_volume(self):
+        node = self.service("kafka", DEBEZIUM, ["/kafka/data"], ID).start().wait_until_ok()
+        self.assertIn("broker 2 at kafka:9092", kcat(node.ip, "-L"))
+        self.assertEqual((node.mounts["/kafka/data"] / "from-kafka").read_text(), "2\n")
+
+    def test_a_single_broker_with_zookeeper_advertises_its_host_and_takes_both_families(self):
+        env = {"KAFKA_ZOOKEEPER_CONNECT": "zookeeper:2181", "KAFKA_ADVERTISED_HOST_NAME": "kafka"}
+        node = self.service("kafka", env, hostname=ID).start().wait_until_ok()
+        self.assertIn("broker 1 at kafka:9092", kcat(node.ip, "-L"))
+        if Path("/proc/net/if_inet6").exists():
+            self.assertIn("broker 1 at kafka:9092", run("ip", "netns", "exec", node.name, "kcat", "-L", "-m", str(SECONDS_MAX), "-b", "[::1]:9092"))
+
+    def test_a_setting_that_would_change_its_meaning_is_refused(self):
+        node = Container(self, "broker")
+        usual = node.env
+        for env, words in [
+            ({"KAFKA_LOG_CLEANUP_POLICY": ""}, "KAFKA_LOG_CLEANUP_POLICY: `log.cleanup.policy` is empty"),
+            ({"KAFKA_ALLOW_EVERYONE_IF_NO_ACL_FOUND": "yes"}, "must be true or false"),
+            ({"KAFKA_BROKER_RACK": "${env:ZONE}"}, "refers to a config provider"),
+            ({"KAFKA_ZOOKEEPER_CONNECT": "z:2181", "KAFKA_BROKER_ID": "2"}, "KAFKA_CONTROLLER_QUORUM_VOTERS"),
+            ({"KAFKA_ZOOKEEPER_CONNECT": "z:2181", "KAFKA_DEFAULT_REPLICATION_FACTOR": "3"}, "one of several"),
+            (apache(2, voters="") | {"KAFKA_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS": "b:29093"}, "names only b:29093"),
+        ]:
+            with self.subTest(words):
+                node.env = usual | env
+                self.assertIn(words, node.exec("highwater", "config", "check", "--in-image", "--any-host", status=1))
+
+    def test_a_directory_with_the_empty_marker_keeps_its_addresses_and_gets_no_more_deletion(self):
+        node = self.service("a", {"KAFKA_BROKER_ID": "2"}).start().wait_until_ok()
+        node.exec("highwater", "topic", "create", "t", "--timeout", str(SECONDS_MAX))
+        node.stop()
+        marker = node.mounts["/var/lib/highwater"] / "data/from-kafka"
+        marker.write_text("")
+        node.env |= PAGE | {
+            "KAFKA_ZOOKEEPER_CONNECT": "z:2181", "KAFKA_HOST_NAME": "127.0.0.1", "KAFKA_PORT": "9192", "KAFKA_LOG_CLEANUP_POLICY": "",
+            "KAFKA_LOG_RETENTION_HOURS": "1", "KAFKA_DELETE_TOPIC_ENABLE": "false",
+        }
+        node.start().wait_until_ok()
+        self.assertIn('topic "t"', kcat(node.ip, "-L"))
+        node.stop()
+        for words in "was made by an older release", "`delete.topic.enable` cannot be translated", "retention_ms=none":
+            self.assertIn(words, node.log.read_text())
+        self.assertEqual(marker.read_text(), "")
+        for text, words in ("2", "`log.cleanup.policy` is empty"), ("3", "that this release does not know"):
+            marker.write_text(text)
+            self.assertIn(words, node.exec(*self.image.entrypoint, status=1))
 
     def test_apaches_separate_controller(self):
         alone = {"KAFKA_PROCESS_ROLES": "controller", "KAFKA_LISTENERS": "CONTROLLER://:29093", "KAFKA_ADVERTISED_LISTENERS": ""}
@@ -262,7 +356,7 @@ class InKafkasPlace(Isolated):
             node.process.kill()
             return node.log.read_text()
 
-        dynamic = apache(2, "a", voters="") | {"KAFKA_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS": "b:29093"}
+        dynamic = apache(1, "a", voters="") | {"KAFKA_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS": "b:29093"}
         log = first_lines("a", dynamic)
         for words in "runs alone, even if b:29093 is another node", "ignoring CLUSTER_ID":
             self.assertIn(words, log)
@@ -299,8 +393,8 @@ class InKafkasPlace(Isolated):
             return container.exec(*self.image.entrypoint, status=1)
 
         tls = {"KAFKA_LISTENERS": "SSL://:9093", "KAFKA_SSL_KEYSTORE_FILENAME": "broker.jks"}
-        self.assertIn("KAFKA_SSL_KEYSTORE_FILENAME: TLS takes PEM files", refusal(self.service("a", tls)))
-        acls = apache(voters="1@b:29093,2@c:29093") | {"KAFKA_AUTHORIZER_CLASS_NAME": "A", "KAFKA_SUPER_USERS": "User:a"}
+        self.assertRegex(refusal(self.service("a", tls)), "KAFKA_SSL_KEYSTORE_FILENAME: .* TLS takes PEM files")
+        acls = apache(voters="1@b:29093,2@c:29093") | AUTHORIZER | {"KAFKA_SUPER_USERS": "User:a"}
         self.assertIn("needs a secret", refusal(self.service("b", acls)))
         used = self.service("c", {}, ["/var/lib/kafka/data"])
         (used.mounts["/var/lib/kafka/data"] / "meta.properties").touch()

@@ -26,6 +26,9 @@ const SPARE_FILES_MORE: u64 = 2;
 const EMPTY_JOURNALS_MAX: u64 = 1 << 30;
 #[cfg(any(test, feature = "node"))]
 const FITTED_FILE_MIN: u64 = 4 << 20;
+/// On a disk of up to this size, the journal of the profile `dev` and the metadata would leave little for records.
+#[cfg(any(test, feature = "node"))]
+const TOO_SMALL_FOR_DEV_BYTES: u64 = 128 << 20;
 
 /// Limit on one shard's key map for compaction, in bytes. It holds 67 million keys. The node's memory plan usually
 /// allows less.
@@ -39,17 +42,27 @@ impl Storage {
         u32::try_from(by_file).map_or(BATCH_BYTES_LIMIT, |by_file| by_file.min(BATCH_BYTES_LIMIT))
     }
 
-    /// Returns these settings with smaller journals, if theirs are the default and would take much of the disk.
+    /// Returns these settings with smaller journals, if theirs are the default, or those of the profile `dev`, and
+    /// would take much of the disk.
     /// [`Self::batch_bytes_max`] must still be taken from the original, so that it does not depend on the disk.
     #[cfg(any(test, feature = "node"))]
-    pub(crate) fn fitted(&self, shards: usize, disk_bytes: Option<u64>) -> Self {
+    pub(crate) fn fitted(
+        &self,
+        shards: usize,
+        disk_bytes: Option<u64>,
+        profile: Option<super::Profile>,
+    ) -> Self {
         let (default, mut fitted) = (Config::default().storage, self.clone());
         let disk_bytes = disk_bytes.unwrap_or(u64::MAX);
-        if self.journal_file_bytes == default.journal_file_bytes {
+        let dev = profile.filter(|it| *it == super::Profile::Dev && disk_bytes <= TOO_SMALL_FOR_DEV_BYTES);
+        let dev = dev.map(|it| super::layers::of_profile(it).storage);
+        let is_default =
+            |size: fn(&Self) -> u64| dev.iter().chain([&default]).any(|it| size(it) == size(self));
+        if is_default(|it| it.journal_file_bytes) {
             let each = share(EMPTY_JOURNALS_MAX.min(disk_bytes / 16), 2 * shards);
             fitted.journal_file_bytes = (1 << each.max(FITTED_FILE_MIN).ilog2()).min(self.journal_file_bytes);
         }
-        if self.journal_bytes_max == default.journal_bytes_max {
+        if is_default(|it| it.journal_bytes_max) {
             fitted.journal_bytes_max = self.journal_bytes_max.min(disk_bytes / 4);
         }
         fitted
@@ -344,12 +357,16 @@ mod tests {
     fn journals_shrink_with_many_shards_and_with_a_small_disk_unless_their_size_is_set() {
         let mut storage = Config::default().storage;
         let mib = |storage: &Storage, shards, gib: u64| {
-            storage.fitted(shards, Some(gib << 30)).journal_file_bytes >> 20
+            storage.fitted(shards, Some(gib << 30), None).journal_file_bytes >> 20
         };
         assert_eq!([1, 8, 9, 64, 256].map(|shards| mib(&storage, shards, 1000)), [64, 64, 32, 8, 4]);
         assert_eq!([1, 4].map(|shards| mib(&storage, shards, 1)), [32, 8]);
-        assert_eq!(storage.fitted(1, Some(4 << 30)).journal_bytes_max, 1 << 30);
+        assert_eq!(storage.fitted(1, Some(4 << 30), None).journal_bytes_max, 1 << 30);
         storage.journal_file_bytes = 128 << 20;
         assert_eq!(mib(&storage, 64, 1), 128);
+        let dev = Config::from_yaml("profile: dev").unwrap();
+        let file_mib =
+            |disk_mib: u64| dev.storage.fitted(1, Some(disk_mib << 20), dev.profile).journal_file_bytes >> 20;
+        assert_eq!([64, 256].map(file_mib), [4, 16]);
     }
 }

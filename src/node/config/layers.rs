@@ -242,6 +242,15 @@ pub fn check(config: &Config) -> Result<LoadedConfig, Problems> {
     Ok(LoadedConfig { config, warnings, origins })
 }
 
+/// Returns the default configuration with a profile applied.
+#[cfg(any(test, feature = "node"))]
+pub(super) fn of_profile(profile: Profile) -> Config {
+    with_profile(
+        Config { profile: Some(profile), ..Config::default() },
+        &mut vec![Origin::Default; KEYS.len()],
+    )
+}
+
 /// Gives the keys of the configuration's profile their values, where they still have the built-in default.
 ///
 /// The result of [`load`] has its profile applied already, and its file may have set a key back to the default on
@@ -388,6 +397,12 @@ impl LayerReader {
         match yaml::parse(text) {
             Err(e) => self.problem(origin(e.line), e.what),
             Ok(root) => self.walk("", &root, origin),
+        }
+        if let Some(line) = yaml::first_odd_space(text).filter(|_| !self.problems.is_empty()) {
+            let message = "this line has a no-break space or a similar one, which YAML reads as a letter; replace it \
+                           with a plain space";
+            self.problems.truncate(PROBLEMS_MAX - 1);
+            self.problems.insert(0, Problem { origin: origin(line), message: message.into() });
         }
         // YAML's complaints about such a file would not help, and might quote a password.
         if let Some(line) = super::broker::first_property(text).filter(|_| !self.problems.is_empty()) {

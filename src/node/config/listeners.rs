@@ -243,7 +243,7 @@ fn read_one(name: &str, fields: &RawSetting) -> Result<Listener, String> {
             .map_or(RawSetting::Empty, |at| fields.remove(at).1);
         shape
             .read(&raw)
-            .ok_or_else(|| format!("whose `{key}` is {} and not {}", raw.describe(), shape.expected()))
+            .ok_or_else(|| format!("whose `{key}` is {} and not {}", shape.found(&raw), shape.expected()))
     }
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_plain) {

@@ -375,6 +375,13 @@ impl ValueShape for Addr {
         (addr.port() != 0).then_some(addr)
     }
 
+    fn found(&self, raw: &RawSetting) -> String {
+        match raw.text().is_some_and(|text| text.ends_with(":0")) {
+            true => format!("{} (port 0 is not accepted: choose a free one from 1 to 65535)", raw.describe()),
+            false => raw.describe(),
+        }
+    }
+
     fn show(&self, value: &SocketAddr) -> String {
         quote(&value.to_string())
     }

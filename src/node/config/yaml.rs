@@ -84,6 +84,12 @@ fn syntax_error(text: &str, line: usize, info: &str) -> YamlError {
     }
 }
 
+/// Returns the first line that has a space outside ASCII before its comment, as text from a web page may.
+pub fn first_odd_space(text: &str) -> Option<usize> {
+    let is_odd = |c: char| !c.is_ascii() && (c.is_whitespace() || c == '\u{200b}');
+    text.lines().position(|line| line.chars().take_while(|c| *c != '#').any(is_odd)).map(|index| index + 1)
+}
+
 /// A section or list whose end has not been reached yet.
 enum OpenCollection {
     List { line: usize, items: Vec<YamlNode> },

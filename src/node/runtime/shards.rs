@@ -41,7 +41,7 @@ const HISTORIES: Histories<Arc<Image>> = Histories {
 /// Creates the account of disk space that a node shares with its `shards` shards.
 pub(super) fn disk_space(config: &Config, shards: u16, data_dir: &DataDir) -> DiskSpace {
     let disk_bytes = data_dir.disk_bytes();
-    let fitted = config.storage.fitted(shards.into(), disk_bytes);
+    let fitted = config.storage.fitted(shards.into(), disk_bytes, config.profile);
     let for_logs = disk_bytes.map(|bytes| bytes.saturating_sub(METADATA_BYTES).max(bytes / 4));
     DiskSpace::new(shards, fitted.journal_file_bytes, for_logs, config.storage.free_bytes_min)
 }
@@ -58,7 +58,7 @@ pub(super) fn shard_setups(
     let memory = Memory::plan(config, memory_limit(), count);
     let budgets = budgets(config, count, data_dir.disk_bytes());
     let config = &memory.bound(config);
-    let fitted = config.storage.fitted(count, data_dir.disk_bytes());
+    let fitted = config.storage.fitted(count, data_dir.disk_bytes(), config.profile);
     let (file, most) = (fitted.journal_file_bytes, fitted.journal_bytes_max_of_shard(count));
     highwater_base::info!(
         "disk: besides the topics' records, the write-ahead log takes {} MiB now, and up to {} MiB under load; \
@@ -176,7 +176,8 @@ pub(super) fn shard_setups(
 
 fn budgets(config: &Config, shards: usize, disk_bytes: Option<u64>) -> Budgets {
     let memory = Memory::plan(config, memory_limit(), 1);
-    let mut whole = memory.bound(config).storage.fitted(shards, disk_bytes).of_shard(ShardId(0), 1, 0);
+    let mut whole =
+        memory.bound(config).storage.fitted(shards, disk_bytes, config.profile).of_shard(ShardId(0), 1, 0);
     memory.bound_storage(&mut whole);
     Budgets::new(u16::try_from(shards).expect("the plan is bounded by its keys"), whole)
 }

@@ -1,11 +1,11 @@
 //! Translates the listeners and the controller quorum.
 
 use std::marker::PhantomData;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::NodeHints;
 use super::properties::Property;
 use super::translation::Translation;
+use super::{NodeHints, Rules, logins};
 use crate::config::layers::Origin;
 use crate::config::listeners::{Listener, ListenersShape};
 use crate::config::shape::{HostPort, Keywords, OneOf, RawSetting, ValueShape, shorten};
@@ -15,6 +15,7 @@ use crate::metadata::listeners::DEFAULT_LISTENER;
 const CLIENT_PORT: u16 = 9092;
 const PEER_PORT: u16 = 9093;
 const ADMIN_PORT: u16 = 9094;
+const QUORUM_NAMES: [&str; 2] = ["controller.quorum.voters", "controller.quorum.bootstrap.servers"];
 /// More items than any list of listeners or voters has. The rest of a longer list would not be valid either.
 const ITEMS_MAX: usize = 64;
 
@@ -51,6 +52,14 @@ impl Endpoint {
         self.addr().unwrap_or((Ipv4Addr::UNSPECIFIED, self.port).into())
     }
 
+    /// Like [`Self::addr_or_any`]. Without a host, Kafka takes the clients of both families.
+    fn addr_in(&self, has_ipv6: bool) -> SocketAddr {
+        match self.host {
+            None if has_ipv6 => (Ipv6Addr::UNSPECIFIED, self.port).into(),
+            _ => self.addr_or_any(),
+        }
+    }
+
     /// Returns the address to advertise. `own_host` takes the place of a missing host or a wildcard.
     fn advertised(&self, own_host: Option<&str>) -> Option<HostPort> {
         let is_wildcard = self.addr().is_some_and(|addr| addr.ip().is_unspecified());
@@ -68,13 +77,17 @@ fn endpoints(out: &mut Translation, source: Option<&Property>) -> Vec<Endpoint> 
                 out.refuse(source, &format!("names the listener `{}` twice", shorten(&one.name)));
             }
             Some(one) => all.push(one),
+            None if item.ends_with(":0") => {
+                out.refuse(source, "has port 0; choose a free port from 1 to 65535")
+            }
             None => out.refuse_value(source, "a list such as PLAINTEXT://:9092,OUTSIDE://host:9095", item),
         }
     }
     all
 }
 
-pub(super) fn translate(out: &mut Translation, NodeHints { own_host, is_member }: NodeHints<'_>) {
+/// Returns the listeners for clients. `sign` is a setting which shows that the broker is one of several.
+pub(super) fn translate(out: &mut Translation, hints: NodeHints<'_>, sign: Option<&str>) -> Vec<Listener> {
     let (bound, told) = (out.take("listeners"), out.take("advertised.listeners"));
     let (mut listeners, advertised) = (endpoints(out, bound.as_ref()), endpoints(out, told.as_ref()));
     match &told {
@@ -87,7 +100,9 @@ pub(super) fn translate(out: &mut Translation, NodeHints { own_host, is_member }
         None => {}
     }
     let names = out.take("controller.listener.names");
-    let has_roles = out.rest.iter().any(|it| it.name == "process.roles");
+    // Debezium's image has the roles in its own file.
+    let is_of_quorum = |name: &str| out.rules == Rules::Second && QUORUM_NAMES.contains(&name);
+    let has_roles = out.rest.iter().any(|it| it.name == "process.roles" || is_of_quorum(&it.name));
     let controller_names: Vec<String> = match &names {
         Some(names) => names.items().take(ITEMS_MAX).map(str::to_ascii_uppercase).collect(),
         None => Vec::from_iter(has_roles.then(|| "CONTROLLER".into())),
@@ -100,6 +115,9 @@ pub(super) fn translate(out: &mut Translation, NodeHints { own_host, is_member }
         }
     }
     let map = out.take("listener.security.protocol.map");
+    if let Some(map) = map.as_ref().filter(|map| out.rules == Rules::Second && maps_twice(map)) {
+        out.refuse(map, "gives one listener two protocols");
+    }
     let mut protocols = controller_names.iter().filter_map(|name| protocol_of(name, map.as_ref()));
     out.is_protected |= protocols.any(|protocol| protocol != SecurityProtocol::Plaintext);
     let with_advertised = |own: &Endpoint| {
@@ -108,14 +126,22 @@ pub(super) fn translate(out: &mut Translation, NodeHints { own_host, is_member }
     let (controllers, clients): (Vec<_>, Vec<_>) =
         listeners.iter().map(with_advertised).partition(|(own, _)| is_controller(own));
     out.ports.extend(clients.iter().map(|(own, _)| own.port));
+    let mut translated = Vec::new();
     if let Some(source) = bound.as_ref().or(told.as_ref()) {
-        client_listeners(out, [source, told.as_ref().unwrap_or(source)], &clients, map.as_ref(), own_host);
+        translated =
+            client_listeners(out, [source, told.as_ref().unwrap_or(source)], &clients, map.as_ref(), hints);
     } else {
         out.ports.push(CLIENT_PORT);
         out.ignored.extend(map.map(|map| (map, "there are no `listeners`".into())));
     }
     let hosts = Vec::from_iter(listeners.iter().chain(&advertised).filter_map(|it| it.host.as_deref()));
-    quorum(out, controllers.into_iter().next(), &hosts, is_member);
+    quorum(out, controllers.into_iter().next(), &hosts, hints.is_member, sign);
+    translated
+}
+
+fn maps_twice(map: &Property) -> bool {
+    let mut pairs = map.items().take(ITEMS_MAX).filter_map(|pair| pair.split_once(':'));
+    pairs.any(|(name, protocol)| protocol_of(name.trim(), Some(map)) != word(protocol))
 }
 
 /// Returns the protocol that `map` gives the listener `name`, or else the one that it is named after.
@@ -135,8 +161,9 @@ fn client_listeners(
     [source, advertised_source]: [&Property; 2],
     all: &[(Endpoint, Endpoint)],
     map: Option<&Property>,
-    own_host: Option<&str>,
-) {
+    hints: NodeHints<'_>,
+) -> Vec<Listener> {
+    let has_ipv6 = hints.has_dual_stack && out.rules == Rules::Second;
     let mut listeners = Vec::new();
     for (own, told) in all {
         let name = shorten(&own.name);
@@ -148,9 +175,9 @@ fn client_listeners(
             );
             continue;
         };
-        let mut listener = Listener::new(&own.name, own.addr_or_any(), protocol);
+        let mut listener = Listener::new(&own.name, own.addr_in(has_ipv6), protocol);
         listener.advertised = told
-            .advertised(own_host)
+            .advertised(hints.own_host)
             .or_else(|| own.advertised(None).map(|at| HostPort { port: told.port, ..at }));
         if listener.advertised.is_none() && told.port != own.port {
             out.refuse(
@@ -158,12 +185,15 @@ fn client_listeners(
                 &format!("has `{name}`, which is advertised with another port, and so needs a host there"),
             );
         }
-        let client_auth = format!("listener.name.{}.ssl.client.auth", own.name.to_ascii_lowercase());
+        let client_auth = logins::prefix(&listener) + "ssl.client.auth";
         if let Some(auth) = protocol.has_tls().then(|| out.take(&client_auth)).flatten() {
             listener.client_auth = word(&auth.value);
             if listener.client_auth.is_none() {
                 out.refuse_value(&auth, "none, requested or required", &auth.value);
             }
+        }
+        if protocol.has_tls() && out.rules == Rules::Second {
+            logins::own_files(out, &mut listener);
         }
         out.is_protected |= protocol != SecurityProtocol::Plaintext;
         listeners.push(listener);
@@ -186,6 +216,7 @@ fn client_listeners(
         }
         _ => out.set_with_note("kafka.listeners", &ListenersShape.show(&listeners), source, note),
     }
+    listeners
 }
 
 fn binds_every_address(listener: &Endpoint) -> String {
@@ -194,11 +225,14 @@ fn binds_every_address(listener: &Endpoint) -> String {
 
 /// Makes the node a member of a cluster whose seeds are Kafka's controllers, unless it is its own only controller.
 /// `hosts` are those of the node's listeners.
-fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>, hosts: &[&str], is_member: bool) {
-    let Some(source) = out.take_first(&["controller.quorum.voters", "controller.quorum.bootstrap.servers"])
-    else {
-        return;
-    };
+fn quorum(
+    out: &mut Translation,
+    listener: Option<(Endpoint, Endpoint)>,
+    hosts: &[&str],
+    is_member: bool,
+    sign: Option<&str>,
+) {
+    let Some(source) = out.take_first(&QUORUM_NAMES) else { return roles_without_quorum(out) };
     let roles = out.take("process.roles");
     let has = |role| roles.as_ref().is_none_or(|roles| roles.items().any(|it| it.eq_ignore_ascii_case(role)));
     let (is_broker, is_controller) = (has("broker"), has("controller"));
@@ -217,6 +251,14 @@ fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>, hosts: 
         // In a dynamic quorum, every controller may name just the first one.
         let is_own_host = |host: &str| ["localhost", "127.0.0.1"].iter().chain(hosts).any(|it| *it == host);
         let is_own = own.is_some() || HostPort::parse(at).is_some_and(|at| is_own_host(&at.host));
+        if let Some(sign) = sign.filter(|_| !is_own) {
+            let why = format!(
+                "names only {}, and {sign} shows that this is another node, which would be a cluster of its own: name \
+                 all controllers, or, {advice} on each. If it is the only node, remove this setting",
+                shorten(at)
+            );
+            return out.refuse_unless("cluster.mode", &source, &why);
+        }
         let note = format!("the node runs alone, even if {} is another node; {advice} on each", shorten(at));
         return out.set_with_note("cluster.mode", "standalone", &source, (!is_own).then_some(note));
     }
@@ -230,8 +272,11 @@ fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>, hosts: 
     let free_port = (PEER_PORT..u16::MAX)
         .find(|port| *port != ADMIN_PORT && !out.ports.contains(port))
         .unwrap_or(PEER_PORT);
-    let addr =
-        listener.as_ref().map_or((Ipv4Addr::UNSPECIFIED, free_port).into(), |(own, _)| own.addr_or_any());
+    let voter = own.and_then(|(_, at)| HostPort::parse(at)).filter(|_| out.rules == Rules::Second);
+    let unlisted = Endpoint { name: String::new(), host: None, port: voter.map_or(free_port, |at| at.port) };
+    // A node that binds IPv6 may tell others such an address for gossip, which they must be able to reach.
+    let has_ipv6 = out.rules == Rules::Second && voters.iter().any(|(_, at)| at.starts_with('['));
+    let addr = listener.as_ref().map_or(&unlisted, |(own, _)| own).addr_in(has_ipv6);
     out.ports.push(addr.port());
     let note = match &listener {
         None => Some(format!("other nodes connect to {addr}, which Kafka does not open")),
@@ -249,6 +294,17 @@ fn quorum(out: &mut Translation, listener: Option<(Endpoint, Endpoint)>, hosts: 
     if let Some(own) = own.or_else(|| initial_controller(out)).or(own_seed) {
         out.set("cluster.cluster_addr_advertised", &own, &source);
     }
+}
+
+fn roles_without_quorum(out: &mut Translation) {
+    let Some(roles) = (out.rules == Rules::Second).then(|| out.take("process.roles")).flatten() else {
+        return;
+    };
+    if ["broker", "controller"].iter().all(|role| roles.items().any(|it| it.eq_ignore_ascii_case(role))) {
+        return out.ignored.push((roles, "no other controller is named, so the node runs alone".into()));
+    }
+    let why = "needs other nodes, and none is named; add `controller.quorum.voters`";
+    out.refuse_unless("cluster.mode", &roles, why);
 }
 
 /// Takes this node's address from Bitnami's `KAFKA_INITIAL_CONTROLLERS`, whose items are `id@host:port:directory`.

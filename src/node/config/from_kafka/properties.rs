@@ -1,4 +1,4 @@
-//! Reads a Kafka broker's settings from a properties file, or from the variables of Apache's and Bitnami's images.
+//! Reads a Kafka broker's settings from a properties file, or from the variables of Kafka's images.
 
 use crate::config::layers::{Origin, is_kubernetes_service_var};
 use crate::config::shape::shorten;
@@ -8,6 +8,17 @@ use highwater_shards::sort;
 const PREFIX: &str = "KAFKA_";
 /// The prefix of the variables of Bitnami's image.
 const BITNAMI_PREFIX: &str = "KAFKA_CFG_";
+/// The variables of Debezium's image that have no prefix, each with its setting. Later ones win.
+const DEBEZIUM_VARIABLES: [(&str, &str); 8] = [
+    ("ADVERTISED_HOST_NAME", "advertised.host.name"),
+    ("ADVERTISED_PORT", "advertised.port"),
+    ("BROKER_ID", "broker.id"),
+    ("CREATE_TOPICS", "create.topics"),
+    ("HOST_NAME", "host.name"),
+    ("NODE_ID", "broker.id"),
+    ("NODE_ROLE", "process.roles"),
+    ("ZOOKEEPER_CONNECT", "zookeeper.connect"),
+];
 /// The characters that Java counts as white space within a line.
 const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
 
@@ -18,6 +29,8 @@ pub struct Property {
     pub name: String,
     /// The value, without white space at its ends.
     pub value: String,
+    /// The value as it was written, with its escapes.
+    pub(super) raw: String,
     /// The line or the variable.
     pub origin: Origin,
 }
@@ -46,6 +59,11 @@ impl Property {
         matches!(&self.origin, Origin::Environment(name) if name.starts_with(BITNAMI_PREFIX))
     }
 
+    /// Whether this is a variable of Debezium's image.
+    pub fn is_debeziums(&self) -> bool {
+        matches!(&self.origin, Origin::Environment(name) if !name.starts_with(PREFIX))
+    }
+
     /// Returns the items of a value with commas.
     pub(super) fn items(&self) -> impl Iterator<Item = &str> {
         self.value.split(',').map(str::trim).filter(|item| !item.is_empty())
@@ -58,7 +76,7 @@ pub fn read_variables(env: &[(String, String)]) -> Vec<Property> {
         let name = variable.strip_prefix(BITNAMI_PREFIX).or_else(|| variable.strip_prefix(PREFIX))?;
         // One underscore stands for a dot, two for an underscore, and three for a hyphen.
         let name = name.to_ascii_lowercase().replace('_', ".").replace("...", "-").replace("..", "_");
-        Some(Property { name, value: value.trim().into(), origin: Origin::Environment(variable.clone()) })
+        Some(of_variable(name, variable, value))
     };
     let own = env.iter().filter(|(name, value)| !is_kubernetes_service_var(name, value));
     let mut all: Vec<Property> = own.filter_map(property).collect();
@@ -66,11 +84,41 @@ pub fn read_variables(env: &[(String, String)]) -> Vec<Property> {
     all
 }
 
+/// Returns the settings in the variables of Debezium's image. Their names are common, so they count only beside
+/// `others` of Kafka's settings, which outrank them, or beside a variable that only a broker has.
+pub fn read_debezium_variables(env: &[(String, String)], others: &[Property]) -> Vec<Property> {
+    let is_meant = |name: &str, value: &str| match name {
+        "NODE_ROLE" => ["combined", "broker", "controller"].contains(&value),
+        _ => !value.trim().is_empty(),
+    };
+    let value_of = |wanted: &str| env.iter().find(|(name, value)| name == wanted && is_meant(name, value));
+    if others.is_empty() && value_of("NODE_ROLE").or(value_of("ZOOKEEPER_CONNECT")).is_none() {
+        return Vec::new();
+    }
+    let property = |(variable, name): (&str, &str)| {
+        let value = match &*value_of(variable)?.1 {
+            "combined" if variable == "NODE_ROLE" => "broker,controller",
+            value => value,
+        };
+        Some(of_variable(name.into(), variable, value))
+    };
+    DEBEZIUM_VARIABLES.into_iter().filter_map(property).collect()
+}
+
+fn of_variable(name: String, variable: &str, value: &str) -> Property {
+    Property {
+        name,
+        value: value.trim().into(),
+        raw: value.into(),
+        origin: Origin::Environment(variable.into()),
+    }
+}
+
 /// Adds Kafka's default listener, which binds every address, unless `properties` have listeners.
 pub fn add_default_listener(properties: &mut Vec<Property>) {
     if !properties.iter().any(|it| it.name == "listeners" || it.name == "advertised.listeners") {
         let (name, value) = ("listeners".into(), "PLAINTEXT://:9092".into());
-        properties.push(Property { name, value, origin: Origin::Default });
+        properties.push(Property { name, value, raw: String::new(), origin: Origin::Default });
     }
 }
 
@@ -89,9 +137,9 @@ pub fn read_properties(file: &str, text: &str) -> Vec<Property> {
             part = lines.next().map_or("", |(next, _)| next);
             line.push_str(part);
         }
-        let (name, value) = split(&line);
-        let (name, value) = (unescape(name), unescape(value).trim().to_owned());
-        all.push(Property { name, value, origin: Origin::File(file.into(), number) });
+        let (name, raw) = split(&line);
+        let (name, value) = (unescape(name), unescape(raw).trim().to_owned());
+        all.push(Property { name, value, raw: raw.into(), origin: Origin::File(file.into(), number) });
     }
     all
 }
@@ -109,7 +157,7 @@ fn split(line: &str) -> (&str, &str) {
     (name, rest.strip_prefix(['=', ':']).unwrap_or(rest))
 }
 
-fn unescape(text: &str) -> String {
+pub(super) fn unescape(text: &str) -> String {
     let mut units = Vec::new();
     let mut chars = text.chars();
     while let Some(c) = chars.next() {

@@ -64,6 +64,7 @@ fn each_name_that_an_error_leads_to_a_key_is_translated_to_that_key() {
             "advertised.listeners" => "SSL://a:1\nlisteners=SSL://:1",
             "auto.create.topics.enable" => "false",
             "default.replication.factor" | "num.partitions" => "3",
+            "super.users" => "User:a",
             _ => "200000",
         };
         let found =
@@ -111,12 +112,13 @@ fn listeners_keep_their_addresses_and_their_protection() {
         "listeners=in://b:1, OUT://[::1]:2,CONTROLLER://:3\nadvertised.listeners=OUT://o:4,CONTROLLER://b:3\n\
          listener.security.protocol.map=IN:PLAINTEXT,OUT:SASL_SSL\ncontroller.listener.names=CONTROLLER\n\
          listener.name.out.ssl.client.auth=required\nssl.keystore.type=PEM\nssl.keystore.location=/k\n\
-         ssl.truststore.type=PEM\nssl.truststore.location=/t\nauthorizer.class.name=A\nsuper.users=User:a;User:b",
+         ssl.truststore.type=PEM\nssl.truststore.location=/t\nauthorizer.class.name=kafka.security.authorizer.AclAuthorizer\n\
+         super.users=User:a;User:b",
         "kafka: {listeners: {IN: {addr: ':1', advertised: 'b:1', protocol: PLAINTEXT},\n  \
          OUT: {addr: '[::1]:2', advertised: 'o:4', protocol: SASL_SSL, client_auth: required}}}\n\
          security: {superusers: [a, b], acl: {enabled: true}, tls: {cert_file: /k, key_file: /k, client_ca_file: /t}}",
     );
-    let text = yaml("listeners=SSL://:9093\nssl.keystore.location=/k.jks").unwrap();
+    let text = yaml("listeners=SSL://:9093").unwrap();
     assert!(text.contains("# - listener SSL needs `security.tls.cert_file`"), "{text}");
 }
 
@@ -192,5 +194,149 @@ fn a_properties_file_is_no_configuration_and_the_error_names_the_command() {
     for text in ["# c\nssl.key.password=swordfish\nlog.dirs=/a\n", "listeners = A://:1\nx.y=a: b\n"] {
         let why = Config::from_yaml(text).unwrap_err().to_string();
         assert!(why.contains("highwater config from-kafka") && !why.contains("swordfish"), "{why}");
+    }
+}
+
+fn of_variables(variables: &[(&str, &str)], hints: NodeHints<'_>) -> Result<Translation, String> {
+    let env = Vec::from_iter(variables.iter().map(|(name, value)| (name.to_string(), value.to_string())));
+    let prefixed = read_variables(&env);
+    let all = [read_debezium_variables(&env, &prefixed), prefixed].concat();
+    translate(all, NodeHints { env: &env, ..hints }).map_err(|problems| problems.to_string())
+}
+
+const TLS: &str = "listeners=A://a:1,B://a:2\nlistener.security.protocol.map=A:SSL,B:SSL\nssl.client.auth=required\n\
+                   ssl.keystore.type=PEM\nssl.keystore.location=/k\nssl.truststore.type=PEM\nssl.truststore.location=/t\n";
+const SASL: &str =
+    "listeners=A://a:1,B://a:2\nlistener.security.protocol.map=A:SASL_PLAINTEXT,B:SASL_PLAINTEXT\n";
+
+#[test]
+fn what_bears_on_records_or_access_and_has_no_key_is_refused_by_line() {
+    for (before, line) in [
+        ("", "log.cleanup.policy="),
+        ("", "log.retention.ms="),
+        ("", "log.cleaner.enable=false"),
+        ("", "log.message.timestamp.type=LogAppendTime"),
+        ("", "allow.everyone.if.no.acl.found=yes"),
+        ("", "authorizer.class.name=com.example.Own"),
+        ("", "super.users=admin"),
+        ("", "broker.rack=${env:ZONE}"),
+        ("", "broker.rack=none"),
+        ("", "max.connections.per.ip=0"),
+        ("", "process.roles=broker"),
+        ("", "listeners=PLAINTEXT://:0"),
+        ("broker.id=2\n", "zookeeper.connect=z:2181"),
+        ("offsets.topic.replication.factor=3\n", "zookeeper.connect=z:2181"),
+        (TLS, "ssl.enabled.protocols=TLSv1.3"),
+        (TLS, "listener.name.a.ssl.truststore.certificates=x"),
+        (TLS, "listener.name.a.ssl.principal.mapping.rules=RULE:^CN=(.*)$/$1/"),
+        (
+            &format!("{TLS}listener.name.a.ssl.truststore.type=JKS\n"),
+            "listener.name.a.ssl.truststore.location=/j",
+        ),
+        (SASL, "listener.name.a.sasl.enabled.mechanisms=SCRAM-SHA-512"),
+        (SASL, "listener.name.a.plain.sasl.jaas.config=M required user_a=\"swordfish\";"),
+    ] {
+        let text = format!("{before}{line}");
+        let why = yaml(&text).err().unwrap_or_else(|| panic!("{line} is taken"));
+        assert!(why.starts_with(&format!("f, line {}:", text.lines().count())), "{line}: {why}");
+        assert!(!why.contains("swordfish"), "{why}");
+        let first = NodeHints { rules: Rules::First, ..NodeHints::default() };
+        assert!(line.ends_with(":0") || translate(read_properties("f", &text), first).is_ok(), "{line}");
+    }
+    for line in ["log.cleaner.enable=true", "ssl.cipher.suites=x", "zookeeper.connect=z:1\nbroker.id=1"] {
+        yaml(line).unwrap();
+    }
+}
+
+#[test]
+fn a_key_of_the_user_takes_the_place_of_a_store_of_the_broker_but_not_of_a_listener() {
+    let own = NodeHints { own_keys: &["security.tls.client_ca_file"], ..NodeHints::default() };
+    let takes = |more: &str, hints| translate(read_properties("f", &format!("{TLS}{more}")), hints).is_ok();
+    assert!(!takes("ssl.truststore.type=JKS", NodeHints::default()));
+    assert!(takes("ssl.truststore.type=JKS", own));
+    assert!(!takes("ssl.truststore.type=JKS\nlistener.name.a.ssl.truststore.location=/j", own));
+}
+
+#[test]
+fn a_listener_keeps_its_own_stores_and_its_logins() {
+    let own = "listener.name.a.ssl.truststore.location=/own\nlistener.name.b.ssl.keystore.location=/b";
+    let found = config(&yaml(&format!("{TLS}{own}")).unwrap());
+    let [a, b] = [0, 1].map(|at| found.kafka.listeners[at].tls(&found.security.tls).files);
+    assert_eq!([a.client_ca_file, b.client_ca_file], [Some("/own".into()), Some("/t".into())]);
+    assert_eq!([a.key_file, b.key_file], [Some("/k".into()), Some("/b".into())]);
+
+    let each = |line: &str| format!("listener.name.a.{line}\nlistener.name.b.{line}\n");
+    let text = [
+        SASL,
+        &each("sasl.enabled.mechanisms=PLAIN,OAUTHBEARER"),
+        &each("oauthbearer.sasl.oauthbearer.expected.issuer=i"),
+    ];
+    let found = translate(read_properties("f", &text.concat()), NodeHints::default()).unwrap();
+    let keys = ["security.sasl.mechanisms", "security.sasl.plain_without_tls", "security.oauth.issuer"];
+    assert_eq!(keys.map(|path| found.value(path)), [Some("PLAIN,OAUTHBEARER"), Some("true"), Some("i")]);
+}
+
+#[test]
+fn the_settings_from_before_listeners_give_the_addresses() {
+    means(
+        "host.name=127.0.0.1\nport=9192",
+        "cluster: {client_addr: '127.0.0.1:9192', client_addr_advertised: '127.0.0.1:9192'}",
+    );
+    means(
+        "advertised.host.name=k\nadvertised.port=1",
+        "cluster: {client_addr: ':9092', client_addr_advertised: 'k:1'}",
+    );
+    means("listeners=PLAINTEXT://:1\nport=2", "cluster: {client_addr: ':1'}");
+}
+
+#[test]
+fn brokers_with_zookeeper_form_a_cluster_with_what_the_refusal_advises() {
+    let broker = "broker.id=2\nzookeeper.connect=z:1\nlisteners=PLAINTEXT://:9092\n";
+    assert!(yaml(broker).unwrap_err().contains("controller.quorum.voters="));
+    means(
+        &format!("{broker}controller.quorum.voters=1@a:9099,2@b:9099"),
+        "cluster: {node_id: 2, mode: cluster, seeds: ['a:9099', 'b:9099'], client_addr: ':9092', cluster_addr: ':9099', \
+         cluster_addr_advertised: 'b:9099'}",
+    );
+    assert!(
+        translate(read_properties("f", broker), NodeHints { has_data: true, ..NodeHints::default() }).is_ok()
+    );
+}
+
+#[test]
+fn variables_have_escapes_and_references_but_not_under_the_first_rules() {
+    let variables = [
+        ("KAFKA_CONFIG_PROVIDERS", "env"),
+        ("KAFKA_CONFIG_PROVIDERS_ENV_CLASS", "org.apache.kafka.common.config.provider.EnvVarConfigProvider"),
+        ("KAFKA_BROKER_RACK", "r-${env:ZONE}"),
+        ("KAFKA_SSL_PRINCIPAL_MAPPING_RULES", "RULE:^CN=(\\\\w+)$/$1/\n"),
+        ("KAFKA_LISTENERS", "PLAINTEXT://:9092"),
+        ("NODE_ID", "7"),
+        ("ZONE", "east"),
+    ];
+    let keys = ["cluster.rack", "security.principal_mapping_rules", "cluster.client_addr", "cluster.node_id"];
+    for (rules, expected) in [
+        (Rules::Second, [Some("r-east"), Some("RULE:^CN=(\\w+)$/$1/"), Some("[::]:9092"), Some("7")]),
+        (Rules::First, [Some("r-${env:ZONE}"), Some("RULE:^CN=(\\\\w+)$/$1/"), Some("0.0.0.0:9092"), None]),
+    ] {
+        let found =
+            of_variables(&variables, NodeHints { rules, has_dual_stack: true, ..NodeHints::default() })
+                .unwrap();
+        assert_eq!(keys.map(|path| found.value(path)), expected);
+    }
+    let why = of_variables(&[("KAFKA_SUPER_USERS", "User:a;\nUser:b")], NodeHints::default()).err();
+    assert!(why.is_some_and(|why| why.contains("several lines")));
+}
+
+#[test]
+fn voters_without_roles_have_a_controller_listener() {
+    let text = "node.id=1\ncontroller.quorum.voters=1@k:9093\nlisteners=PLAINTEXT://:9092,CONTROLLER://:9093";
+    means(text, "cluster: {client_addr: ':9092'}");
+}
+
+#[test]
+fn no_setting_has_two_classes() {
+    for name in classes::harmless() {
+        assert!(matches!(classes::of(name), classes::Class::Harmless), "{name}");
     }
 }

@@ -1,5 +1,6 @@
 //! The state and the result of a translation.
 
+use super::Rules;
 use super::properties::Property;
 use crate::config::Config;
 use crate::config::keys::{ConfigKey, KEYS};
@@ -32,6 +33,9 @@ pub struct Translation {
     /// The settings that no step has taken yet.
     pub(super) rest: Vec<Property>,
     pub(super) problems: Vec<Problem>,
+    pub(super) rules: Rules,
+    /// The keys that the user has set.
+    pub(super) own_keys: Vec<&'static str>,
 }
 
 impl Translation {
@@ -47,6 +51,11 @@ impl Translation {
                 self.ignored.push((source, why.into()));
             }
         }
+    }
+
+    /// Returns the setting `name` without taking it.
+    pub(super) fn last(&self, name: &str) -> Option<&Property> {
+        self.rest.iter().rfind(|property| property.name == name)
     }
 
     /// Takes the setting `name`. As in Java, the last of several wins.
@@ -93,8 +102,16 @@ impl Translation {
 
     pub(super) fn refuse(&mut self, source: &Property, why: &str) {
         if self.problems.len() < PROBLEMS_MAX {
-            let message = format!("`{}` {why}", source.name);
+            let message = format!("`{}` {why}", source.name.replace(char::is_control, " "));
             self.problems.push(Problem { origin: source.origin.clone(), message });
+        }
+    }
+
+    /// Refuses a setting, unless the user has set the key `path` in its place.
+    pub(super) fn refuse_unless(&mut self, path: &str, source: &Property, why: &str) {
+        match self.own_keys.contains(&path) {
+            true => self.ignored.push((source.clone(), format!("outranked by `{path}`"))),
+            false => self.refuse(source, why),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Translates the settings that hold one value each.
 
+use super::Rules;
 use super::properties::Property;
 use super::translation::Translation;
 use crate::config::{Config, JOURNAL_FILES_MIN, REQUEST_OVERHEAD_BYTES};
@@ -14,7 +15,7 @@ const GIB: u64 = 1 << 30;
 
 /// How a value is converted.
 #[derive(Clone, Copy)]
-enum Conversion {
+pub(super) enum Conversion {
     /// The key reads Kafka's value as it is.
     Same,
     /// A whole number. Kafka's users write the largest number for "no limit", so more than this maximum is lowered to it.
@@ -26,10 +27,19 @@ enum Conversion {
 }
 use Conversion::{OrNone, Same, UpTo, With};
 
-/// Each key, with Kafka's names for it from the highest precedence down.
-const KEYS: &[(&str, &[&str], Conversion)] = &[
+/// A key, with Kafka's names for it from the highest precedence down.
+pub(super) type Row = (&'static str, &'static [&'static str], Conversion);
+
+/// The classes that decide by Kafka's ACLs.
+const ACL_AUTHORIZERS: [&str; 3] = [
+    "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+    "kafka.security.authorizer.AclAuthorizer",
+    "kafka.security.auth.SimpleAclAuthorizer",
+];
+
+pub(super) const KEYS: &[Row] = &[
     ("cluster.node_id", &["node.id", "broker.id"], With(node_id)),
-    ("cluster.rack", &["broker.rack"], Same),
+    ("cluster.rack", &["broker.rack"], With(rack)),
     ("cluster.replication.lag_max_ms", &["replica.lag.time.max.ms"], UpTo(10 * MINUTE_MS)),
     ("cluster.groups.first_rebalance_delay_ms", &["group.initial.rebalance.delay.ms"], UpTo(MINUTE_MS)),
     ("cluster.groups.session_timeout_min_ms", &["group.min.session.timeout.ms"], Same),
@@ -52,14 +62,11 @@ const KEYS: &[(&str, &[&str], Conversion)] = &[
     ("cluster.topic_defaults.tombstone_ms", &["log.cleaner.delete.retention.ms"], UpTo(CENTURY_MS)),
     ("cluster.topic_defaults.compaction_lag_ms", &["log.cleaner.min.compaction.lag.ms"], UpTo(CENTURY_MS)),
     ("cluster.topic_defaults.dirty_permille", &["log.cleaner.min.cleanable.ratio"], With(permille)),
-    ("security.superusers", &["super.users"], Same),
-    ("security.principal_mapping_rules", &["ssl.principal.mapping.rules"], Same),
+    ("security.superusers", &["super.users"], With(superusers)),
     ("security.tls.client_auth", &["ssl.client.auth"], Same),
-    ("security.sasl.mechanisms", &["sasl.enabled.mechanisms"], Same),
-    ("security.sasl.reauthenticate_after_ms", &["connections.max.reauth.ms"], With(reauthentication)),
     ("security.acl.enabled", &["authorizer.class.name"], With(authorizer)),
-    ("security.acl.allow_if_no_acl", &["allow.everyone.if.no.acl.found"], Same),
-    ("storage.data_dir", &["log.dirs", "log.dir"], With(data_dir)),
+    ("security.acl.allow_if_no_acl", &["allow.everyone.if.no.acl.found"], With(allow_everyone)),
+    ("storage.data_dir", &["log.dirs", "log.dir", "metadata.log.dir"], With(data_dir)),
     ("storage.compaction_bytes_per_second", &["log.cleaner.io.max.bytes.per.second"], With(cleaner_rate)),
     ("kafka.auto_create_topics", &["auto.create.topics.enable"], Same),
     ("kafka.request_bytes_max", &["socket.request.max.bytes"], UpTo(GIB)),
@@ -72,8 +79,29 @@ const KEYS: &[(&str, &[&str], Conversion)] = &[
     ("kafka.connection_idle_ms", &["connections.max.idle.ms"], UpTo(7 * DAY_MS)),
 ];
 
+/// The keys whose settings each listener may have for itself in Kafka.
+pub(super) const LOGIN_KEYS: &[Row] = &[
+    ("security.principal_mapping_rules", &["ssl.principal.mapping.rules"], Same),
+    ("security.sasl.mechanisms", &["sasl.enabled.mechanisms"], Same),
+    ("security.sasl.reauthenticate_after_ms", &["connections.max.reauth.ms"], With(reauthentication)),
+];
+
+/// Like [`LOGIN_KEYS`], for listeners that offer OAUTHBEARER.
+pub(super) const OAUTH_KEYS: &[Row] = &[
+    ("security.oauth.jwks_url", &["sasl.oauthbearer.jwks.endpoint.url"], With(jwks)),
+    ("security.oauth.issuer", &["sasl.oauthbearer.expected.issuer"], Same),
+    ("security.oauth.audience", &["sasl.oauthbearer.expected.audience"], With(audience)),
+    ("security.oauth.user_claim", &["sasl.oauthbearer.sub.claim.name"], Same),
+    ("security.oauth.clock_skew_ms", &["sasl.oauthbearer.clock.skew.seconds"], UpTo(HOUR_MS)),
+];
+
 pub(super) fn translate(out: &mut Translation) {
-    for &(path, names, conversion) in KEYS {
+    convert(out, KEYS);
+    make_room_for_batches(out);
+}
+
+pub(super) fn convert(out: &mut Translation, rows: &[Row]) {
+    for &(path, names, conversion) in rows {
         let Some(source) = out.take_first(names) else { continue };
         match conversion {
             Same => out.set(path, &source.value, &source),
@@ -83,11 +111,9 @@ pub(super) fn translate(out: &mut Translation) {
                 Some((_, text)) => out.set(path, &text, &source),
                 None => {}
             },
-            With(convert) => convert(out, path, &source),
+            With(own) => own(out, path, &source),
         }
     }
-    pem_files(out);
-    make_room_for_batches(out);
 }
 
 /// Returns a whole number in milliseconds or bytes, and as text with the unit that the setting's name gives it.
@@ -99,6 +125,7 @@ fn number(out: &mut Translation, source: &Property) -> Option<(i128, String)> {
     let (scale, unit) = match source.name.rsplit('.').next() {
         Some("hours") => (HOUR_MS, "h"),
         Some("minutes") => (MINUTE_MS, "min"),
+        Some("seconds") => (1000, "s"),
         _ => (1, ""),
     };
     Some((i128::from(count) * i128::from(scale), format!("{count}{unit}")))
@@ -119,6 +146,17 @@ fn node_id(out: &mut Translation, path: &'static str, source: &Property) {
         "-1" => out.ignored.push((source.clone(), "ids are not generated; set `cluster.node_id`".into())),
         id => out.set(path, id, source),
     }
+}
+
+fn rack(out: &mut Translation, path: &'static str, source: &Property) {
+    if out.rules == Rules::Second && source.value.eq_ignore_ascii_case("none") {
+        return out.refuse_unless(
+            path,
+            source,
+            "is `none`, which means no rack here; give the rack another name",
+        );
+    }
+    out.set(path, &source.value, source);
 }
 
 fn partitions(out: &mut Translation, path: &'static str, source: &Property) {
@@ -150,8 +188,45 @@ fn reauthentication(out: &mut Translation, path: &'static str, source: &Property
     }
 }
 
+fn superusers(out: &mut Translation, path: &'static str, source: &Property) {
+    if out.rules == Rules::First {
+        return out.set(path, &source.value, source);
+    }
+    let users = source.value.split(';').map(str::trim).filter(|user| !user.is_empty());
+    match users.clone().find(|user| !user.starts_with("User:")) {
+        Some(other) => out.refuse_value(source, "a list such as User:admin;User:ops", other),
+        // With a semicolon in the list, a comma is a part of a name, as it is in Kafka.
+        None => out.set(path, &(Vec::from_iter(users).join(";") + ";"), source),
+    }
+}
+
+fn allow_everyone(out: &mut Translation, path: &'static str, source: &Property) {
+    if out.rules == Rules::First || ["true", "false"].iter().any(|it| source.value.eq_ignore_ascii_case(it)) {
+        return out.set(path, &source.value, source);
+    }
+    out.refuse_unless(path, source, "must be true or false; Kafka takes any other word for false");
+}
+
+fn jwks(out: &mut Translation, path: &'static str, source: &Property) {
+    match source.value.strip_prefix("file:") {
+        Some(file) => out.set("security.oauth.jwks_file", file.strip_prefix("//").unwrap_or(file), source),
+        None => out.set(path, &source.value, source),
+    }
+}
+
+fn audience(out: &mut Translation, path: &'static str, source: &Property) {
+    match source.value.contains(',') {
+        true => out.refuse_unless(path, source, "names several audiences, and a node takes only one"),
+        false => out.set(path, &source.value, source),
+    }
+}
+
 fn authorizer(out: &mut Translation, path: &'static str, source: &Property) {
     out.is_protected = true;
+    if out.rules == Rules::Second && !ACL_AUTHORIZERS.contains(&&*source.value) {
+        let why = format!("names a class whose rules are unknown; for ACLs, name {}", ACL_AUTHORIZERS[0]);
+        return out.refuse_unless(path, source, &why);
+    }
     out.set_with_note(path, "true", source, Some("create the ACLs anew, with `highwater acl`".into()));
 }
 
@@ -178,18 +253,14 @@ fn connections(out: &mut Translation, path: &'static str, source: &Property) {
     }
 }
 
-/// Takes the key store and the trust store if they are PEM files. Java's own formats are left, and so are ignored.
-fn pem_files(out: &mut Translation) {
+/// Takes the key store and the trust store if they are PEM files. Java's own formats are left.
+pub(super) fn pem_files(out: &mut Translation) {
     for (store, paths) in [
         ("keystore", &["security.tls.cert_file", "security.tls.key_file"][..]),
         ("truststore", &["security.tls.client_ca_file"]),
     ] {
         let (kind, location) = (format!("ssl.{store}.type"), format!("ssl.{store}.location"));
-        let is_pem = out
-            .rest
-            .iter()
-            .rfind(|it| it.name == kind)
-            .is_some_and(|it| it.value.eq_ignore_ascii_case("PEM"));
+        let is_pem = out.last(&kind).is_some_and(|it| it.value.eq_ignore_ascii_case("PEM"));
         if is_pem && let Some(source) = out.take(&location) {
             out.take(&kind);
             paths.iter().for_each(|path| out.set(path, &source.value, &source));

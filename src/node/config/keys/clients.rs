@@ -141,9 +141,8 @@ impl ValueShape for UserNamesShape {
     fn read(&self, raw: &RawSetting) -> Option<Self::Value> {
         let names = match raw {
             // The commas of a distinguished name do not separate users.
-            RawSetting::Text(text) if text.contains([';', '=']) => {
-                (!text.starts_with('[')).then(|| text.split(';').map(str::trim).collect())?
-            }
+            RawSetting::Text(text) if text.contains([';', '=']) => (!text.starts_with('['))
+                .then(|| text.split(';').map(str::trim).filter(|it| !it.is_empty()).collect())?,
             _ => raw.items()?,
         };
         let user = |name: &str| {
