@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Builds the image and runs it under Podman: podman.py BINARY FOLDER
 
-It needs root, podman, runc, netavark, aardvark-dns and debootstrap, and no registry: FOLDER keeps a base image from debootstrap, and
-BINARY stands in for the build stage. Podman runs in namespaces of its own, with a store of its own.
+It needs root, podman, podman-compose, runc, netavark, aardvark-dns, kcat and debootstrap, and no registry: FOLDER keeps a base image from
+debootstrap, and BINARY stands in for the build stage. Podman runs in namespaces of its own, with a store of its own.
 """
 
 import json
@@ -15,7 +15,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from containers import ENV, SECONDS_MAX, TUNING, run, wait_for
+from containers import ENV, REPOSITORY, SECONDS_MAX, TUNING, kcat, run, wait_for
 
 RECORDS = "".join(f"{number}\n" for number in range(1000))
 PATIENT = "--timeout", str(SECONDS_MAX)
@@ -74,25 +74,37 @@ class UnderPodman(unittest.TestCase):
     def test_our_seccomp_profile_allows_io_uring(self):
         self.assertNotIn("falling back to epoll", self.check_alone(f"--security-opt=seccomp={TUNING / 'seccomp.json'}"))
 
-    def test_three_nodes_find_each_other_by_name_and_outlast_a_kill(self):
-        names = ["one", "two", "three"]
-        podman("network", "create", "--internal", "--subnet=192.0.2.0/24", "cluster")
-        settings = {
-            "CLUSTER_MODE": "cluster",
-            "CLUSTER_CLUSTER_ADDR": "0.0.0.0:9093",
-            "CLUSTER_SEEDS": ",".join(f"{name}:9093" for name in names),
-            "SECURITY_CLUSTER_SECRET": "only for this one test",
-        }
-        for number, name in enumerate(names, 1):
-            variables = [f"--env=HIGHWATER_{key}={value}" for key, value in (settings | {"CLUSTER_NODE_ID": number}).items()]
-            self.start(name, "--network=cluster", "--hostname", name, *variables)
+    def test_the_recipe_for_testcontainers_advertises_the_port_that_the_engine_chose(self):
+        recipe = (REPOSITORY / "docs/containers.md").read_text()
+        script = " ".join(re.search(r'(?s)String START = """(.*?)"""', recipe)[1].split())
+        self.start("test", "--publish=127.0.0.1::9092", "--env=HIGHWATER_PROFILE=dev", "--entrypoint", json.dumps(["sh", "-c", script]))
+        address = podman("port", "test", "9092").strip()
+        with tempfile.NamedTemporaryFile("w") as file:
+            print(address, end="", file=file, flush=True)
+            os.chmod(file.name, 0o644)
+            podman("cp", file.name, "test:/tmp/advertised")
+        wait_for("the node", lambda: succeeds("test", "cluster", "status"))
+        kcat(address, "-P", "-t", "t", input="hello\n")
+        self.assertEqual(kcat(address, "-C", "-t", "t", "-c", "1"), "hello\n")
+
+    def test_the_three_nodes_of_the_compose_file_serve_the_host_and_outlast_a_kill(self):
+        def compose(*words):
+            env = ENV | {"CLUSTER_SECRET": "only for this one test"}
+            return run("podman-compose", "--file", TUNING / "compose.yaml", "--project-name", "three", *words, env=env)
+
+        names = [f"three_n{number}_1" for number in (1, 2, 3)]
+        one, two = names[:2]
+        for name in names:
+            self.addCleanup(podman, "rm", "--force", "--time=0", name)
+            self.addCleanup(lambda name=name: print(run("sh", "-c", f"podman logs --tail=15 {name} 2>&1")))
+        compose("up", "--detach")
 
         def partition(container):
             return json.loads(highwater(container, "topic", "describe", "t", "--json", *PATIENT))[0]["partitions"][0]
 
-        wait_for("three brokers", lambda: succeeds("one", "topic", "create", "t", "--partitions", "1", "--replication-factor", "3"))
-        highwater("two", "topic", "produce", "t", *PATIENT, input=RECORDS)
-        leader = names.pop(partition("two")["leader"] - 1)
+        wait_for("three brokers", lambda: succeeds(one, "topic", "create", "t", "--partitions", "1"))
+        kcat("127.0.0.1:19091", "-P", "-t", "t", "-X", "enable.idempotence=true", input=RECORDS)
+        leader = names.pop(partition(two)["leader"] - 1)
         podman("kill", leader)
         highwater(names[0], "topic", "produce", "t", *PATIENT, input=RECORDS)
         self.assert_kept(names[1], times=2)
