@@ -230,6 +230,12 @@ class InKafkasPlace(Isolated):
                 node.env = usual | env
                 self.assertIn(words, node.exec("highwater", "config", "check", "--in-image", "--any-host", status=1))
 
+    def test_an_older_address_and_a_last_semicolon_mean_what_they_mean_in_kafka(self):
+        node = Container(self, "broker", {"KAFKA_HOST_NAME": "127.0.0.1", "KAFKA_PORT": "9192", "KAFKA_SUPER_USERS": "User:a,b;"})
+        config = node.exec("highwater", "config", "check", "--in-image", "--any-host")
+        self.assertRegex(config, r"client_addr: .?127.0.0.1:9192")
+        self.assertIn("superusers: ['User:a,b']", config)
+
     def test_a_directory_with_the_empty_marker_keeps_its_addresses_and_gets_no_more_deletion(self):
         node = self.service("a", {"KAFKA_BROKER_ID": "2"}).start().wait_until_ok()
         node.exec("highwater", "topic", "create", "t", "--timeout", str(SECONDS_MAX))
