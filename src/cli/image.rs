@@ -134,7 +134,7 @@ fn load_layers(
             data_dir.display()
         ))),
         Some(Rules::First) => first.map(|mut config| {
-            config.loaded.warnings.push(warn_of_first_rules(&config, &second));
+            config.loaded.warnings.push(warn_of_first_rules(&config, &load_by(Rules::Second, false)));
             config
         }),
         Some(_) => second,

@@ -56,7 +56,13 @@ pub(super) fn write(dir: &Path) -> Result<(), Failure> {
     };
     write().map_err(|error| {
         let (dir, user) = (dir.display(), rustix::process::getuid().as_raw());
-        let why = format!("the data directory {dir} cannot be used: {error}; mount a volume there that user {user} may write");
-        Failure::new(ExitStatus::Environment, why)
+        let advice = match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "make room on its volume".into(),
+            _ => format!("mount a volume there that user {user} may write"),
+        };
+        Failure::new(
+            ExitStatus::Environment,
+            format!("the data directory {dir} cannot be used: {error}; {advice}"),
+        )
     })
 }

@@ -186,7 +186,8 @@ fn answer(
             .collect(),
     };
     // Clients refuse an empty list.
-    let lists_stopped = header.lists_stopped || !image.nodes.values().any(|node| node.is_active());
+    let lists_stopped = header.lists_stopped
+        || !image.nodes.values().any(|node| node.is_active() && Brokers::listens(node, listener));
     let named = topics.iter().filter_map(|topic| image.topic_by_id(topic.topic_id));
     let nodes = image.nodes.values().filter(|node| lists_stopped || is_needed(node, image, named.clone()));
     let nodes = nodes.filter(|node| kafka.listed.names(node, header.arrived));

@@ -59,6 +59,18 @@ class Image(Isolated):
         self.assertIn("the write-ahead log takes 8 MiB now", node.log.read_text())
         self.assertNotRegex(node.log.read_text(), "ERROR|is full")
 
+    def test_a_first_start_on_a_full_disk_says_so_and_can_be_repeated(self):
+        volume = self.work / "volume"
+        volume.mkdir()
+        run("mount", "-t", "tmpfs", "-o", "size=64m,mode=777", "tmpfs", volume)
+        self.addCleanup(run, "umount", "--lazy", volume)
+        (volume / "filler").write_bytes(bytes(64 << 20))
+        node = Container(self, "broker", {"HIGHWATER_PROFILE": "dev", "KAFKA_BROKER_ID": "1"}, {"/var/lib/highwater": volume})
+        self.assertIn("make room on its volume", node.exec(*self.image.entrypoint, status=3))
+        (volume / "filler").unlink()
+        node.start().wait_until_ok()
+        self.assertEqual((volume / "data/from-kafka").read_text(), "2\n")
+
     def test_errors_name_port_0_and_a_no_break_space(self):
         (self.work / "node.yaml").write_text("cluster:\n\u00a0\u00a0rack: a\n", encoding="utf-8")
         node = Container(self, ID, mounts={"/node.yaml": self.work / "node.yaml"})
@@ -249,7 +261,7 @@ class InKafkasPlace(Isolated):
         node.start().wait_until_ok()
         self.assertIn('topic "t"', kcat(node.ip, "-L"))
         node.stop()
-        for words in "was made by an older release", "`delete.topic.enable` cannot be translated", "retention_ms=none":
+        for words in "was made by an older release", "one of several", "runs alone", "`delete.topic.enable` cannot be translated", "retention_ms=none":
             self.assertIn(words, node.log.read_text())
         self.assertEqual(marker.read_text(), "")
         for text, words in ("2", "`log.cleanup.policy` is empty"), ("3", "that this release does not know"):

@@ -189,9 +189,10 @@ impl Front for Kafka {
     }
 
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Session {
+        // A listener for both families sees the clients of IPv4 at mapped addresses.
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         Session {
-            // A listener for both families sees the clients of IPv4 at mapped addresses.
-            peer: SocketAddr::new(peer.ip().to_canonical(), peer.port()),
+            peer,
             login: LoginState::open(self, cx, peer),
             next: 0,
             produces: VecDeque::new(),

@@ -20,6 +20,7 @@ use crate::messages::offsets::{
     OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
 use highwater_metadata::image::FeatureLevel;
+use highwater_metadata::listeners::Advertised;
 use highwater_metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, CreatedTopic, DeletedTopic, MorePartitions,
     NewTopic, Refusal, TopicRef, Why,
@@ -196,6 +197,20 @@ fn java_is_told_of_a_stopping_node_only_as_the_leader_of_a_topic_that_it_asks_fo
         let brokers = client.response::<MetadataRequest>(12).1.brokers;
         assert_eq!(Vec::from_iter(brokers.iter().map(|it| it.node_id)), expected);
     }
+}
+
+#[test]
+fn the_last_broker_stays_listed_beside_a_node_that_lacks_the_listener() {
+    let mut client = Client::new();
+    client.request(0, 1, &ApiVersionsRequest::default());
+    client.response::<ApiVersionsRequest>(0);
+    let nodes = &mut Arc::make_mut(&mut client.view).nodes;
+    Arc::make_mut(nodes.get_mut(&NodeId(1)).unwrap()).stopping = true;
+    let own = Advertised { name: "CONTROLLER".into(), host: "h".into(), port: 1, shard_ports: Vec::new() };
+    Arc::make_mut(nodes.get_mut(&NodeId(2)).unwrap()).listeners = vec![own];
+    client.request(12, 2, &about(vec![]));
+    let brokers = client.response::<MetadataRequest>(12).1.brokers;
+    assert_eq!(Vec::from_iter(brokers.iter().map(|it| it.node_id)), [1]);
 }
 
 #[test]

@@ -351,6 +351,9 @@ pub(super) fn why_ignored_at_first(property: &Property) -> &'static str {
     match of(&property.name) {
         Class::Harmless => why_ignored(split(&property.name).1),
         Class::Unknown => UNKNOWN,
+        _ if property.name == "zookeeper.connect" => {
+            "there is no ZooKeeper, so a node without controllers runs alone, also beside other brokers"
+        }
         Class::Translated | Class::Refused => "it did not apply when the data directory was made",
     }
 }

@@ -253,8 +253,9 @@ fn quorum(
         let is_own = own.is_some() || HostPort::parse(at).is_some_and(|at| is_own_host(&at.host));
         if let Some(sign) = sign.filter(|_| !is_own) {
             let why = format!(
-                "names only {}, and {sign} shows that this is another node, which would be a cluster of its own: name \
-                 all controllers, or, {advice} on each. If it is the only node, remove this setting",
+                "names only {}, which may be another node, and {sign} shows that there are several. Each would be a \
+                 cluster of its own: name all controllers, or, {advice} on each. If this is the only node, remove this \
+                 setting",
                 shorten(at)
             );
             return out.refuse_unless("cluster.mode", &source, &why);

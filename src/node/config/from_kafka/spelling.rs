@@ -9,6 +9,9 @@ const ENV_PROVIDER: &str = "org.apache.kafka.common.config.provider.EnvVarConfig
 /// The most references to providers that one value may have.
 const REFERENCES_MAX: usize = 64;
 
+/// The variables that the scripts of an image read whole, and do not write into the file.
+const OF_SCRIPTS: [&str; 2] = ["create.topics", "opts"];
+
 /// The translated settings for which an empty value means the same as none, or is judged by a later step.
 const MAY_BE_EMPTY: [&str; 15] = [
     "advertised.host.name",
@@ -56,6 +59,7 @@ fn lines_of(property: &Property) -> Vec<Property> {
 fn text_of(property: &Property) -> String {
     let text = match property.origin {
         Origin::Default => return property.value.clone(),
+        Origin::Environment(_) if OF_SCRIPTS.contains(&&*property.name) => property.raw.clone(),
         Origin::Environment(_) => unescape(&lines_of(property)[0].raw),
         _ => unescape(&property.raw),
     };

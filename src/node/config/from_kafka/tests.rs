@@ -329,6 +329,18 @@ fn variables_have_escapes_and_references_but_not_under_the_first_rules() {
 }
 
 #[test]
+fn each_line_counts_in_a_variable_for_the_scripts_of_an_image() {
+    let sasl = ("KAFKA_LISTENERS", "SASL_PLAINTEXT://:9092");
+    for variable @ (name, _) in [
+        ("KAFKA_CREATE_TOPICS", "a:1:1\nb:1:1:compact\n"),
+        ("KAFKA_OPTS", "-Xmx1g\n-Djava.security.auth.login.config=/jaas.conf\n"),
+    ] {
+        let why = of_variables(&[sasl, variable], NodeHints::default()).err();
+        assert!(why.is_some_and(|why| why.contains(name) && why.contains("cannot be translated")), "{name}");
+    }
+}
+
+#[test]
 fn voters_without_roles_have_a_controller_listener() {
     let text = "node.id=1\ncontroller.quorum.voters=1@k:9093\nlisteners=PLAINTEXT://:9092,CONTROLLER://:9093";
     means(text, "cluster: {client_addr: ':9092'}");
