@@ -68,7 +68,8 @@ pub(super) fn zookeeper(out: &mut Translation, sign: Option<&str>) {
         return out.ignored.push((source, "there is no ZooKeeper; the controllers take its place".into()));
     }
     let advice = "for one cluster, add `controller.quorum.voters=1@HOST1:9099,2@HOST2:9099,3@HOST3:9099` \
-                  (KAFKA_CONTROLLER_QUORUM_VOTERS) to every broker, with their ids, their hosts and a free port";
+                  (KAFKA_CONTROLLER_QUORUM_VOTERS) to every broker, with their ids, their hosts and a free port. \
+                  Of those that have run alone, only one can keep its data directory";
     match sign {
         Some(sign) => out.refuse_unless(
             "cluster.mode",
