@@ -109,6 +109,7 @@ impl AccessArgs {
             cert_file: self.tls_cert.clone(),
             key_file: self.tls_key.clone(),
             login: self.user.as_ref().map(login).transpose()?,
+            verifier: None,
         })
     }
 

@@ -4,11 +4,12 @@
 
 use std::collections::VecDeque;
 use std::io::Write;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Args, Subcommand};
 use highwater_base::error::Failure;
 use highwater_metadata::mirrors::MirrorSpec;
+use highwater_mirror::leftovers::{self, Concern};
 use highwater_mirror::status::{self, MirrorStatus, TopicStatus};
 use highwater_mirror::{Order, Progress};
 use highwater_node::config::parse_size;
@@ -17,7 +18,7 @@ use serde_json::json;
 use super::AdminArgs;
 use super::admin::report;
 use super::output::{Align, TextTable, count, or_dash, printable, refused, show, size};
-use super::progress::step;
+use super::progress::{ProgressLine, step};
 
 pub(super) const HELP: &str = "\
 Every node reads how to reach the source from NAME.yaml in its folder `mirror.sources_dir`.
@@ -25,6 +26,7 @@ Every node reads how to reach the source from NAME.yaml in its folder `mirror.so
 Examples:
   highwater mirror create old --topics 'orders.*,users' --throttle 100MiB
   highwater mirror status old --watch
+  highwater mirror verify old
   highwater mirror sync old
   highwater mirror promote old --topics '*'
   highwater mirror delete old
@@ -33,6 +35,7 @@ const ANSWER_GRACE_S: u32 = 10;
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 /// The time left follows from so many looks.
 const LOOKS_KEPT: usize = 30;
+const BAR_CHARS: usize = 30;
 
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
@@ -79,6 +82,28 @@ pub enum MirrorCommand {
         /// Do not ask the source: give up what is not copied yet, and abort its open transactions
         #[arg(long)]
         accept_loss: bool,
+        /// Promote although this is left behind: skipped, gaps, groups or share-groups
+        #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
+        accept: Vec<Concern>,
+    },
+    /// Read both sides, and compare what a read_committed consumer gets. Exits with 1 if they differ
+    Verify {
+        #[command(flatten)]
+        mirror: MirrorArgs,
+        /// The topics to compare
+        #[arg(long, value_name = "NAME,...", default_value = "*")]
+        topics: String,
+    },
+    /// Copy failed topics again from their start. They keep their names and the offsets of their groups
+    Recopy {
+        #[command(flatten)]
+        mirror: MirrorArgs,
+        /// The topics to copy again, as far as they have failed
+        #[arg(long, value_name = "NAME,...")]
+        topics: String,
+        /// Also give up records that the copy has and the source has lost
+        #[arg(long)]
+        accept_loss: bool,
     },
     /// Stop watching the source, once all topics are promoted. They stay
     Delete(MirrorArgs),
@@ -116,9 +141,23 @@ impl MirrorCommand {
             Self::Sync { mirror, topics } => {
                 (mirror, Order::Sync { mirror: mirror.name.clone(), topics: names(topics) })
             }
-            Self::Promote { mirror, topics, accept_loss } => (
+            Self::Promote { mirror, topics, accept_loss, accept } => (
                 mirror,
                 Order::Promote {
+                    mirror: mirror.name.clone(),
+                    topics: names(topics),
+                    accepts_loss: *accept_loss,
+                    accepted: accept.clone(),
+                },
+            ),
+            Self::Verify { mirror, topics } => {
+                let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+                let run = now.as_nanos() as u64 ^ (u64::from(std::process::id()) << 32);
+                (mirror, Order::Verify { mirror: mirror.name.clone(), topics: names(topics), run })
+            }
+            Self::Recopy { mirror, topics, accept_loss } => (
+                mirror,
+                Order::Recopy {
                     mirror: mirror.name.clone(),
                     topics: names(topics),
                     accepts_loss: *accept_loss,
@@ -126,16 +165,26 @@ impl MirrorCommand {
             ),
             Self::Delete(mirror) => (mirror, Order::Delete { mirror: mirror.name.clone() }),
         };
-        let (admin, began) = (&mirror.admin, Instant::now());
-        let left = || admin.timeout().saturating_sub(began.elapsed());
+        let (admin, mut began) = (&mirror.admin, Instant::now());
+        let left = |began: Instant| admin.timeout().saturating_sub(began.elapsed());
         // The node says what it has waited for when the time is up.
         let patient = AdminArgs { timeout_s: admin.timeout_s + ANSWER_GRACE_S, ..admin.clone() };
+        let mut line = ProgressLine::new();
         loop {
             match patient
-                .post("/mirrors", &json!({ "order": order, "timeout_ms": left().as_millis() as u64 }))?
+                .post("/mirrors", &json!({ "order": order, "timeout_ms": left(began).as_millis() as u64 }))?
             {
-                Progress::Done(done) => return report(out, admin, &done),
-                Progress::Waiting(why) if left() < 2 * WATCH_EVERY => {
+                Progress::Done(done) => {
+                    drop(line);
+                    return report(out, admin, &done);
+                }
+                // The node has waited before this answer.
+                Progress::Comparing { done, total } => {
+                    line.show(&bar(done, total));
+                    began = Instant::now();
+                    continue;
+                }
+                Progress::Waiting(why) if left(began) < 2 * WATCH_EVERY => {
                     return Err(refused(printable(&format!("after --timeout, {why}"))));
                 }
                 Progress::Waiting(why) => step(&printable(&why)),
@@ -143,6 +192,12 @@ impl MirrorCommand {
             std::thread::sleep(WATCH_EVERY);
         }
     }
+}
+
+fn bar(done: u64, total: u64) -> String {
+    let share = (done as f64 / total.max(1) as f64).min(1.0);
+    let filled = "#".repeat((share * BAR_CHARS as f64) as usize);
+    format!("[{filled:BAR_CHARS$}] {:.1} % of {} compared", 100.0 * share, count(total, "offset"))
 }
 
 fn look(admin: &AdminArgs, name: Option<&str>) -> Result<Vec<MirrorStatus>, Failure> {
@@ -219,7 +274,7 @@ fn progress(all: &[MirrorStatus], now: Instant, looks: &mut VecDeque<(Instant, u
     Some(format!("{percent:.1} % of {} copied; {outlook}", count(records, "record")))
 }
 
-fn render(MirrorStatus { name, definition, error, groups, topics }: &MirrorStatus) -> String {
+fn render(MirrorStatus { name, definition, error, groups, topics, leftovers }: &MirrorStatus) -> String {
     let mut head = format!(
         "mirror {name}: topics {}; groups {}",
         definition.topics.join(","),
@@ -236,16 +291,20 @@ fn render(MirrorStatus { name, definition, error, groups, topics }: &MirrorStatu
         ("SECONDS", right),
         ("REASON", left),
     ]);
-    for TopicStatus { name, state, lag, lag_seconds, reason, .. } in topics {
+    for TopicStatus { name, state, lag, lag_seconds, reason, unverified, .. } in topics {
+        let compares = (*unverified > 0)
+            .then(|| format!("{} to compare with the source", count(unverified, "partition")));
         table.row([
             name.to_string(),
             state.clone(),
             or_dash(*lag),
             or_dash(*lag_seconds),
-            or_dash(reason.as_ref()),
+            or_dash(reason.as_ref().or(compares.as_ref())),
         ]);
     }
-    format!("{}\n{}", printable(&head), table.render("").trim_end())
+    let lines = [printable(&head), table.render("").trim_end().into()].into_iter();
+    Vec::from_iter(lines.chain(leftovers::sentences(leftovers).iter().map(|words| printable(words))))
+        .join("\n")
 }
 
 #[cfg(test)]

@@ -45,7 +45,9 @@ impl StoredOffset {
     /// Whether this committed offset still applies, meaning that its topic has not been deleted or recreated. An offset
     /// that was stored without a topic id always applies.
     pub fn is_current(&self, image: &Image, topic: &str) -> bool {
-        self.topic_id.is_none_or(|id| image.topic(topic).is_some_and(|topic| topic.id == id))
+        self.topic_id.is_none_or(|id| {
+            image.topic(topic).is_some_and(|topic| topic.id == id || image.mirrors.has_replaced(topic.id, id))
+        })
     }
 }
 
@@ -98,7 +100,10 @@ impl OffsetTable {
             let stored_offset =
                 self.get(topic, partition).filter(|stored_offset| stored_offset.is_current(image, topic))?;
             let mut committed = stored_offset.committed.clone();
-            if is_copied_offset(committed.leader_epoch) {
+            let hides = |id| image.mirrors.hides_epoch(id, committed.leader_epoch);
+            if is_copied_offset(committed.leader_epoch)
+                || image.topic(topic).is_some_and(|topic| hides(topic.id))
+            {
                 committed.leader_epoch = -1;
             }
             Some(committed)

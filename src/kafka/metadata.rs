@@ -111,11 +111,13 @@ pub(super) fn start(
     Ok(RequestStep::Wait(PendingAutoCreate { request, creating, refused }))
 }
 
-/// Returns the requested topic names that are valid but do not exist.
+/// Returns the requested topic names that are valid, do not exist, and are not left to a mirror.
 fn missing(request: &MetadataRequest, image: &Image) -> Vec<String> {
     let names = request.topics.iter().flatten().filter(|t| t.topic_id == TopicId::default());
     let names: BTreeSet<&str> = names.filter_map(|t| t.name.as_deref()).collect_tree();
-    let creatable = |name: &&str| image.topic(name).is_none() && topic_name::check(name).is_ok();
+    let is_wanted = |name: &str| image.mirrors.specs.iter().any(|spec| spec.wants(name));
+    let creatable =
+        |name: &&str| image.topic(name).is_none() && topic_name::check(name).is_ok() && !is_wanted(name);
     names.into_iter().filter(creatable).map(str::to_owned).collect()
 }
 

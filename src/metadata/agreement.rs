@@ -10,6 +10,7 @@ use crate::declarations::{
     DURABILITY, Declaration, Declarations, Disagreement, PARTITIONS, RACK_AWARE, REPLICATION_FACTOR,
 };
 use crate::image::{FeatureLevel, Image, Topic};
+use crate::mirrors::NO_SOURCES;
 use crate::placement::Placement;
 use crate::services::service_of;
 use crate::topic_config::{self, TopicDefaults, is_tiered};
@@ -102,6 +103,22 @@ impl Image {
             && self.supported_level() >= FeatureLevel::SPACE
     }
 
+    /// Whether the node cannot reach the sources of mirrors, while another one can.
+    #[doc(hidden)]
+    pub fn lacks_sources(&self, node: NodeId) -> bool {
+        let (all, lacks) = (&self.declarations, |of: &Declaration| of.services.contains(NO_SOURCES));
+        all.of(node).is_some_and(lacks) && all.nodes.values().any(|(_, other)| !lacks(other))
+    }
+
+    /// Whether such a node may still lead copies, and all nodes support the level that ends this.
+    #[doc(hidden)]
+    pub fn awaits_sourceless_nodes(&self) -> bool {
+        self.feature_level < FeatureLevel::RECOPIES
+            && !self.mirrors.specs.is_empty()
+            && self.nodes.keys().any(|node| self.lacks_sources(*node))
+            && self.supported_level() >= FeatureLevel::RECOPIES
+    }
+
     /// Whether the node has all that the topic needs. A node that has declared nothing counts as having it.
     #[doc(hidden)]
     pub fn can_serve(&self, node: NodeId, topic: &Topic) -> bool {
@@ -130,6 +147,11 @@ impl Image {
             && topic_config::needs_codecs(topic, self)
         {
             Some("was built without the feature `compression`")
+        } else if self.feature_level >= FeatureLevel::RECOPIES
+            && self.mirrors.is_read_only(topic.id)
+            && self.lacks_sources(node)
+        {
+            Some("cannot reach the source of the topic's mirror (`mirror.sources_dir`)")
         } else {
             None
         }

@@ -123,6 +123,10 @@ impl FeatureLevel {
     /// topics whatever its largest batch is.
     #[doc(hidden)]
     pub const SPACE: Self = Self(15);
+    /// At this level and above, a failed copy may be made again, a promotion that accepts loss begins a leader epoch, and a
+    /// node without the sources of mirrors serves no copy.
+    #[doc(hidden)]
+    pub const RECOPIES: Self = Self(15);
     /// The highest level that this release can read and write.
     pub const HIGHEST: Self = Self(15);
 }

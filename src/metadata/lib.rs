@@ -64,3 +64,5 @@ pub mod topic_config;
 pub mod topic_name;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod transactions;
+#[doc(hidden)]
+pub mod wildcards;

@@ -8,10 +8,17 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::stored_map::read_map;
+use crate::wildcards::is_chosen;
 
 pub const MIRRORS_MAX: usize = 16;
 /// The most topics in one [`MirrorChange::Promote`].
 pub const PROMOTED_AT_ONCE_MAX: usize = 1000;
+/// How far a copy's leader epochs lie above its source's. A consumer hangs if it brings an epoch above the leader's.
+pub const EPOCH_LEAD: u32 = 1 << 20;
+/// A node that cannot reach sources declares this among its services, which older releases pass over.
+pub const NO_SOURCES: &str = "no sources of mirrors";
+/// The bits in which the ids of a topic differ that was copied more than once.
+const GENERATION_BITS: u128 = 0xffff;
 /// The leader epoch of a group's offset is below this if a mirror has committed it.
 const COPIED_EPOCH_END: i32 = i32::MIN / 2;
 
@@ -50,6 +57,13 @@ pub struct MirrorSpec {
     pub retired: Vec<String>,
 }
 
+impl MirrorSpec {
+    /// Whether the mirror copies a topic of this name, if the source has one and this cluster has none.
+    pub fn wants(&self, topic: &str) -> bool {
+        is_chosen(&self.topics, topic) && !self.retired.iter().any(|retired| retired == topic)
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyState {
     Copying,
@@ -84,13 +98,42 @@ impl TopicCopy {
     }
 }
 
+/// What is known of the equality of a copied partition and its source.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Audit {
+    /// The copy may have missed a tombstone. The two sides have been compared up to this offset since.
+    pub doubt: Option<Offset>,
+    /// Whether the source has deleted records after the copy began, and before it had them.
+    pub has_gap: bool,
+}
+
+/// An [`Audit`] as a negative number, or 0 before the first note. Release 0.1.5 stores a time here, and takes a negative one
+/// for long ago, so each release is careful with what the other has noted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StoredAudit(pub i64);
+
+impl StoredAudit {
+    pub fn read(self, is_compacted: bool) -> Audit {
+        match u64::try_from(!self.0) {
+            Ok(bits) => Audit { doubt: (bits & 2 != 0).then_some(Offset(bits >> 2)), has_gap: bits & 1 != 0 },
+            Err(_) => Audit { doubt: (self.0 > 0 && is_compacted).then_some(Offset::ZERO), has_gap: false },
+        }
+    }
+}
+
+impl From<Audit> for StoredAudit {
+    fn from(Audit { doubt, has_gap }: Audit) -> Self {
+        let doubt = doubt.map_or(0, |compared| (compared.0.min(u64::MAX >> 3) << 2) | 2);
+        Self(!(doubt | u64::from(has_gap)).cast_signed())
+    }
+}
+
 /// What the leaders of a copied partition have noted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PartitionCopy {
     /// No copied batch had a higher leader epoch at the source.
     pub source_epoch: Option<LeaderEpoch>,
-    /// A time at which the copy was empty, or whose records it has all.
-    pub level_ms: i64,
+    pub audit: StoredAudit,
     /// See [`CopyRole`].
     pub floor: Offset,
     pub end: Option<Offset>,
@@ -132,13 +175,32 @@ impl Mirrors {
 
     pub fn role(&self, id: PartitionId) -> Option<CopyRole> {
         let (copy, PartitionCopy { floor, end, .. }) = (self.topics.get(&id.topic)?, self.partition(id));
-        Some(CopyRole { phase: copy.phase(), first_epoch: copy.first_epoch, floor, end })
+        // A failed copy may be made again, so a consumer that is ahead of it goes on waiting.
+        let phase = if copy.phase() == CopyPhase::Failed { CopyPhase::Copying } else { copy.phase() };
+        Some(CopyRole { phase, first_epoch: copy.first_epoch, floor, end })
+    }
+
+    /// Whether `topic` is a copy that has replaced `earlier`, and so keeps the offsets of its groups.
+    pub fn has_replaced(&self, topic: TopicId, earlier: TopicId) -> bool {
+        topic.0 ^ earlier.0 <= GENERATION_BITS && self.topics.contains_key(&topic)
+    }
+
+    /// Whether a group's offset is told without its leader epoch. If a tool took that epoch back to the source, Java's
+    /// consumers would wait there for a leader that has it.
+    pub fn hides_epoch(&self, topic: TopicId, leader_epoch: i32) -> bool {
+        leader_epoch >= EPOCH_LEAD.cast_signed()
+            && self.topics.get(&topic).is_some_and(|copy| copy.mirror.is_some())
     }
 
     /// Returns the leader epoch that marks a group's offset as copied in this round.
     pub fn offsets_epoch(&self) -> i32 {
         (i32::MIN + 1).saturating_add_unsigned(self.offsets_round).min(COPIED_EPOCH_END - 1)
     }
+}
+
+/// Returns the id of the copy that replaces this one.
+pub(crate) fn next_generation(topic: TopicId) -> TopicId {
+    TopicId((topic.0 & !GENERATION_BITS) | (topic.0.wrapping_add(1) & GENERATION_BITS))
 }
 
 /// Whether a group's offset with this leader epoch is a mirror's.
@@ -162,13 +224,20 @@ pub enum MirrorChange {
         accepts_loss: bool,
     },
     Strand(TopicId, String),
+    /// Replaces a failed copy by an empty one with at most so many partitions. Needs feature level 15.
+    Recopy {
+        topic: TopicId,
+        source_id: TopicId,
+        first_epoch: LeaderEpoch,
+        partitions: u32,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyNote {
     Progress {
         source_epoch: Option<LeaderEpoch>,
-        level_ms: i64,
+        audit: StoredAudit,
     },
     /// Begins a new leader epoch.
     Floor(Offset),
@@ -191,7 +260,7 @@ impl MirrorChange {
             Self::Delete(text) | Self::Strand(_, text) | Self::Note(.., CopyNote::Failed(text)) => text.len(),
             Self::Adopt(_, copy) => copy.mirror.as_deref().map_or(0, str::len),
             Self::Promote { topics, .. } => 19 * topics.len(),
-            Self::Note(..) | Self::NextOffsetsRound => 0,
+            Self::Note(..) | Self::NextOffsetsRound | Self::Recopy { .. } => 0,
         }
     }
 }

@@ -1,7 +1,11 @@
 //! Checks the batches that a fetch has returned for one partition, and prepares them for its log.
 
-use bytes::Bytes;
-use highwater_shards::batch::{self, BatchError, BatchHeader, FILLER_OFFSETS_MAX, PREFIX_BYTES};
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use highwater_shards::batch::{
+    self, BatchError, BatchHeader, FILLER_OFFSETS_MAX, HEADER_BYTES, PREFIX_BYTES, RebuiltBatch,
+};
 use highwater_shards::ids::{LeaderEpoch, Offset};
 use highwater_shards::transaction::marker::TxnMarker;
 
@@ -15,13 +19,43 @@ const APPEND_BYTES: usize = 256 << 10;
 const GAP_MAX: u64 = 1 << 42;
 /// The size of a message of format 0 without key and value.
 const OLD_MESSAGE_BYTES_MIN: usize = 26;
+/// The id, the epoch and the sequence of a batch's producer.
+const PRODUCER_AT: Range<usize> = 43..57;
 
 /// A batch whose checksum is right.
 pub struct Batch {
-    header: BatchHeader,
+    pub header: BatchHeader,
     pub base: Offset,
-    end: Offset,
-    bytes: Bytes,
+    pub end: Offset,
+    pub bytes: Bytes,
+    /// Whether `bytes` differ from those in the answer.
+    is_mended: bool,
+}
+
+/// Kafka stores a producer id beside an epoch or a sequence of -1, which no node reads. Outside a transaction these fields
+/// mean nothing to a consumer, so they are cleared.
+fn without_producer(original: &[u8]) -> Option<Bytes> {
+    let mut head = *original.first_chunk::<HEADER_BYTES>().filter(|_| !batch::is_transactional(original))?;
+    head[PRODUCER_AT].fill(0xff);
+    let BatchHeader { attributes, base_timestamp_ms, max_timestamp_ms, records, .. } =
+        batch::parse_header(&head).ok()?;
+    let (mut mended, body) = (Vec::new(), &original[HEADER_BYTES..]);
+    batch::put_rebuilt(
+        &mut mended,
+        &head,
+        RebuiltBatch { attributes, base_timestamp_ms, max_timestamp_ms, records, body },
+    );
+    Some(mended.into())
+}
+
+/// Returns the batches before the first offset from `next` on that no batch with records covers.
+pub fn before_gap(batches: &[Batch], mut next: Offset) -> &[Batch] {
+    let follows = |batch: &&Batch| {
+        let follows = batch.end <= next || (batch.base <= next && batch.header.records > 0);
+        next = next.max(batch.end);
+        follows
+    };
+    &batches[..batches.iter().take_while(follows).count()]
 }
 
 /// Cuts an answer into batches. The last one may be incomplete, and is left out.
@@ -37,6 +71,10 @@ pub(crate) fn split(
         && len <= records.len()
     {
         let bytes = records.split_to(len);
+        let is_odd =
+            matches!(batch::parse_header(&bytes), Err(BatchError::Invalid(_))) && batch::check_crc(&bytes);
+        let mended = is_odd.then(|| without_producer(&bytes)).flatten();
+        let (is_mended, bytes) = (mended.is_some(), mended.unwrap_or(bytes));
         let header = match batch::parse_header(&bytes) {
             Ok(header) if batch::check_crc(&bytes) => header,
             // The batches before it are copied first.
@@ -45,6 +83,9 @@ pub(crate) fn split(
                 return Err(Trouble::Lasting(format!(
                     "{place} has messages of format {format}, from before Kafka 0.11"
                 )));
+            }
+            Err(why) if is_odd => {
+                return Err(Trouble::Lasting(format!("{place} has a batch that no node can store: {why}")));
             }
             _ => return Err(garbage("is damaged")),
         };
@@ -56,7 +97,7 @@ pub(crate) fn split(
         if base.0 + header.offsets() > high_watermark.0 {
             break;
         }
-        batches.push(Batch { header, base, end: base.plus(header.offsets()), bytes });
+        batches.push(Batch { header, base, end: base.plus(header.offsets()), bytes, is_mended });
     }
     Ok(batches)
 }
@@ -73,15 +114,17 @@ pub struct Appends {
 
 impl Appends {
     /// `batches` are those of `records`. The copy ends at `next`, with the batch `last` if that is to be compared.
+    /// The markers in `aborts` take the first offsets that have no records.
     pub(crate) fn of(
         place: &Place,
         records: &Bytes,
         batches: &[Batch],
         mut next: Offset,
         last: Option<Fingerprint>,
+        mut aborts: Vec<Bytes>,
     ) -> Result<Self, Trouble> {
         let (mut this, mut run, first) = (Self::default(), Run::default(), next);
-        for Batch { header, base, end, bytes } in batches {
+        for Batch { header, base, end, bytes, is_mended } in batches {
             let is_known = *base < next;
             let is_other =
                 last.zip(Fingerprint::of(bytes)).is_some_and(|(ours, theirs)| ours.differs_from(theirs));
@@ -111,17 +154,45 @@ impl Appends {
             if u64::from(header.records) < end.0 - next.0 {
                 this.thinned_at.get_or_insert(next);
             }
-            let gap_end = if is_known { *end } else { *base };
+            let is_dropped = is_known || (header.records == 0 && !aborts.is_empty());
+            let gap_end = if is_dropped { *end } else { *base };
+            while next < gap_end
+                && let Some(marker) = aborts.pop()
+            {
+                let mut placed = BytesMut::new();
+                batch::put_patched(&mut placed, &marker, next, LeaderEpoch(0));
+                run.insert(records, &placed);
+                next = next.plus(1);
+            }
+            let producer = header.transactional().filter(|_| !is_dropped).map(|of| of.id);
+            if aborts.iter().any(|marker| {
+                batch::parse_header(marker).ok().and_then(|of| of.producer).map(|of| of.id) == producer
+            }) {
+                break;
+            }
             while next < gap_end {
                 let offsets = (gap_end.0 - next.0).min(FILLER_OFFSETS_MAX);
                 run.insert(records, &batch::filler(next, offsets, LeaderEpoch(0)));
                 next = next.plus(offsets);
             }
-            *if is_known { &mut run.from } else { &mut run.len } += bytes.len();
+            if *is_mended && !is_dropped {
+                run.insert(records, bytes);
+            }
+            if *is_mended || is_dropped {
+                run.insert(records, &[]);
+                run.from += bytes.len();
+            } else {
+                run.len += bytes.len();
+            }
             next = *end;
             if run.copied.len() + run.len >= APPEND_BYTES {
                 this.runs.push((run.take(records), next));
             }
+        }
+        if !aborts.is_empty() {
+            return Err(Trouble::Lasting(format!(
+                "the source may have removed the marker of a transaction that is open at offset {first} of {place}"
+            )));
         }
         this.runs.extend(Some((run.take(records), next)).filter(|(bytes, _)| !bytes.is_empty()));
         Ok(this)
@@ -160,7 +231,8 @@ impl Run {
 #[cfg(test)]
 mod tests {
     use highwater_shards::batch::{BatchBuilder, filler, put_patched};
-    use highwater_shards::ids::{NodeId, PartitionIndex};
+    use highwater_shards::ids::{NodeId, PartitionIndex, Producer, ProducerEpoch, ProducerId};
+    use highwater_shards::transaction::Outcome;
 
     use super::*;
     use crate::Peer;
@@ -174,6 +246,15 @@ mod tests {
     }
 
     fn appends(answer: &[Bytes], next: u64, last: Option<Bytes>) -> Result<Appends, Trouble> {
+        appends_with(answer, next, last, Vec::new())
+    }
+
+    fn appends_with(
+        answer: &[Bytes],
+        next: u64,
+        last: Option<Bytes>,
+        aborts: Vec<Bytes>,
+    ) -> Result<Appends, Trouble> {
         let place = Place {
             topic: "t".into(),
             index: PartitionIndex(0),
@@ -182,7 +263,7 @@ mod tests {
         };
         let records = Bytes::from(answer.concat());
         let batches = split(&place, records.clone(), Offset(1 << 60))?;
-        Appends::of(&place, &records, &batches, Offset(next), last.as_ref().and_then(Fingerprint::of))
+        Appends::of(&place, &records, &batches, Offset(next), last.as_ref().and_then(Fingerprint::of), aborts)
     }
 
     #[test]
@@ -201,6 +282,47 @@ mod tests {
             appends(&[filler(Offset(0), 9, LeaderEpoch(1)), large.clone(), batch(11, b"")], 4, None).unwrap();
         let first = [filler(Offset(4), 5, LeaderEpoch(0)), large].concat();
         assert_eq!(got.runs, [(first.into(), Offset(11)), (batch(11, b""), Offset(13))]);
+    }
+
+    #[test]
+    fn aborts_take_offsets_without_records_or_the_copy_fails() {
+        let marker = TxnMarker { outcome: Outcome::Abort, coordinator_epoch: LeaderEpoch(0) };
+        let abort = |id| marker.batch(Producer { id: ProducerId(id), epoch: ProducerEpoch(0) }, 5);
+        let placed = |id, base| {
+            let mut placed = BytesMut::new();
+            put_patched(&mut placed, &abort(id), Offset(base), LeaderEpoch(0));
+            placed.freeze()
+        };
+        let answer = [batch(2, b"a"), filler(Offset(5), 2, LeaderEpoch(1)), batch(7, b"b")];
+        let got = appends_with(&answer, 2, None, vec![abort(1), abort(2)]).unwrap();
+        let wanted = [
+            batch(2, b"a"),
+            placed(2, 4),
+            placed(1, 5),
+            filler(Offset(6), 1, LeaderEpoch(0)),
+            batch(7, b"b"),
+        ];
+        assert_eq!(got.runs, [(wanted.concat().into(), Offset(9))]);
+        assert!(matches!(
+            appends_with(&answer, 2, None, (1..5).map(abort).collect()),
+            Err(Trouble::Lasting(_))
+        ));
+    }
+
+    #[test]
+    fn a_producer_id_without_an_epoch_is_cleared() {
+        let (plain, mut odd) = (batch(2, b"b"), Vec::new());
+        let BatchHeader { attributes, base_timestamp_ms, max_timestamp_ms, records, .. } =
+            batch::parse_header(&plain).unwrap();
+        let (mut head, body) = (plain[..HEADER_BYTES].to_vec(), &plain[HEADER_BYTES..]);
+        head[PRODUCER_AT][..8].fill(1);
+        batch::put_rebuilt(
+            &mut odd,
+            &head,
+            RebuiltBatch { attributes, base_timestamp_ms, max_timestamp_ms, records, body },
+        );
+        let got = appends(&[batch(0, b"a"), odd.into(), batch(4, b"c")], 0, None).unwrap();
+        assert_eq!(got.runs, [([batch(0, b"a"), plain, batch(4, b"c")].concat().into(), Offset(6))]);
     }
 
     #[test]

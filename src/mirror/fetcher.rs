@@ -14,7 +14,7 @@ use crate::follower::{Follower, Stage};
 use crate::history::{check_epoch_end, epoch_to_ask};
 use crate::offsets::{Bound, Place, bounds, epoch_ends};
 use crate::throttle::Throttle;
-use crate::{Node, Peer, ROOM_POLL, TICK, Trouble, World};
+use crate::{Node, OVERSIZED, Peer, ROOM_POLL, TICK, Trouble, World};
 
 /// A partition that is ready meanwhile waits for the next fetch.
 const WAIT_MAX: Duration = Duration::from_millis(200);
@@ -67,7 +67,10 @@ pub async fn run<W: World>(
             wait = Duration::ZERO;
         }
         if !ready.is_empty() {
-            let bytes = fetch(&node.world, ready, bytes_max, wait).await;
+            let bytes = match fetch(&node.world, &mut ready, bytes_max, wait).await {
+                Some(bytes) => bytes,
+                None => fetch_singly(&node.world, &mut ready, bytes_max).await,
+            };
             throttle.charge(node.world.now(), bytes);
             while throttle.is_spent(node.world.now()) {
                 node.world.sleep(TICK).await;
@@ -105,8 +108,31 @@ async fn compare_histories<W: World>(world: &W, members: &[Member<W>]) {
     }
 }
 
-/// Reads uncommitted, since a committed transaction's marker can lie behind the last stable offset. Returns the bytes.
-async fn fetch<W: World>(world: &W, mut members: Vec<Member<W>>, bytes_max: usize, wait: Duration) -> usize {
+/// Finds the partition whose next batch makes an answer too large, so that it holds up no other. Returns the bytes.
+async fn fetch_singly<W: World>(world: &W, members: &mut [Member<W>], bytes_max: usize) -> usize {
+    let (mut bytes, share) = (0, (bytes_max / members.len()).max(1));
+    for one in members.chunks_mut(1) {
+        match fetch(world, one, share, Duration::ZERO).await {
+            Some(more) => bytes += more,
+            None => one[0].handle(|| {
+                Err(Trouble::Lasting(format!(
+                    "{} has a batch that is too large for this cluster to replicate",
+                    one[0].place
+                )))
+            }),
+        }
+    }
+    bytes
+}
+
+/// Reads uncommitted, since a committed transaction's marker can lie behind the last stable offset. Returns the bytes, or
+/// `None` if the answer is too large.
+async fn fetch<W: World>(
+    world: &W,
+    members: &mut [Member<W>],
+    bytes_max: usize,
+    wait: Duration,
+) -> Option<usize> {
     // A broker fills its answer in the order of the request, so the partition that has waited longest comes first.
     let is_behind = |member: &Member<W>| member.follower.state.borrow().is_behind();
     let longest = (0..members.len())
@@ -114,7 +140,7 @@ async fn fetch<W: World>(world: &W, mut members: Vec<Member<W>>, bytes_max: usiz
     members.rotate_left(longest.unwrap_or(0));
     let share = bytes_max / members.iter().filter(|member| is_behind(member)).count().clamp(1, 4);
     let (mut topics, mut names, mut asked) = (Vec::<FetchTopic>::new(), BTreeMap::new(), BTreeMap::new());
-    for member in &members {
+    for member in &*members {
         let (Place { topic, index, epoch, .. }, state) = (&member.place, member.follower.state.borrow());
         let partition = FetchPartition {
             partition: index.0.cast_signed(),
@@ -148,9 +174,10 @@ async fn fetch<W: World>(world: &W, mut members: Vec<Member<W>>, bytes_max: usiz
     });
     let answer = match answer {
         Ok(answer) => answer,
+        Err(why) if why == OVERSIZED => return None,
         Err(why) => {
             members.iter().for_each(|member| member.handle(|| Err(why.clone().into())));
-            return 0;
+            return Some(0);
         }
     };
     for topic in answer.responses {
@@ -166,7 +193,7 @@ async fn fetch<W: World>(world: &W, mut members: Vec<Member<W>>, bytes_max: usiz
     // A Kafka answers with no partitions when a quota is used up.
     if answer.throttle_time_ms > 0 {
         world.sleep(Duration::from_millis(answer.throttle_time_ms.min(30_000) as u64)).await;
-        return bytes;
+        return Some(bytes);
     }
     for member in asked.values() {
         member.handle(|| Err(format!("the source leaves {} out of its answers", member.place).into()));
@@ -180,5 +207,5 @@ async fn fetch<W: World>(world: &W, mut members: Vec<Member<W>>, bytes_max: usiz
             Err(format!("the source has more of {}, but sends no whole batch: if its log ends in a gap, write a record there", members[0].place).into())
         });
     }
-    bytes
+    Some(bytes)
 }

@@ -11,20 +11,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_kafka::messages::fetch::PartitionData;
-use highwater_metadata::image::Image;
-use highwater_metadata::mirrors::{CopyNote, MirrorChange, PartitionCopy};
-use highwater_metadata::topic_config::{TopicDefaults, whole_log};
+use highwater_metadata::mirrors::{CopyNote, MirrorChange, PartitionCopy, StoredAudit};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, TopicId};
 use highwater_shards::mail::copy::{CopyOp, CopyPhase, CopyStep};
 use highwater_shards::mail::{Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
 
-use crate::batches::{self, Appends};
+use crate::audit::{self, AuditState};
+use crate::batches::{self, Appends, Batch};
 use crate::history::{self, Fingerprint};
 use crate::offsets::Place;
 use crate::source::Source;
 use crate::status::TopicFigures;
-use crate::{LOG, Node, Result, TICK, Trouble, World};
+use crate::{LOG, Node, ROOM_POLL, Result, TICK, Trouble, World};
 
 const OP_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -58,16 +57,15 @@ pub struct FollowerState {
     last: Option<Fingerprint>,
     /// That batch when it was last read, and its last offset.
     last_read: Option<(Offset, Option<Fingerprint>)>,
-    source_start: Offset,
+    pub source_start: Offset,
     source_end: Option<Offset>,
-    /// The copy has all that the source had at this time, or was empty then.
-    level_ms: i64,
+    pub audit: AuditState,
+    /// Whether the log, or a batch on its way there, may have an open transaction.
+    may_have_open: bool,
     /// It has been behind since this time at the latest.
     behind_since_ms: i64,
     /// The source's high watermark at some time, which the copy has yet to reach.
     goal: Option<(i64, Offset)>,
-    /// How long the source keeps tombstones, if the topic is compacted.
-    tombstone_ms: Option<i64>,
     /// When a fetch last had records.
     pub served_at: Instant,
     is_tidying: bool,
@@ -94,7 +92,7 @@ impl FollowerState {
     fn on_committed(&mut self, end: Offset) {
         self.committed = self.committed.max(end);
         if let Some((at_ms, _)) = self.goal.take_if(|(_, goal)| *goal <= self.committed) {
-            (self.level_ms, self.behind_since_ms, self.failures) = (at_ms, at_ms, 0);
+            (self.audit.is_level, self.behind_since_ms, self.failures) = (true, at_ms, 0);
         }
     }
 }
@@ -117,8 +115,12 @@ impl<W: World> Follower<W> {
         topic: &Arc<str>,
         id: PartitionId,
         (epoch, phase): (LeaderEpoch, CopyPhase),
+        is_compacted: bool,
     ) -> Rc<Self> {
-        let state = FollowerState { behind_since_ms: node.world.wall_ms(), ..Default::default() }.into();
+        let stored = node.world.image().mirrors.partition(id).audit;
+        let audit = AuditState::new(stored.read(is_compacted), stored != StoredAudit::default());
+        let state =
+            FollowerState { behind_since_ms: node.world.wall_ms(), audit, ..Default::default() }.into();
         Rc::new(Self {
             node: Rc::clone(node),
             source: Rc::clone(source),
@@ -130,16 +132,12 @@ impl<W: World> Follower<W> {
         })
     }
 
-    pub fn configure(&self, tombstone_ms: Option<i64>) {
-        self.state.borrow_mut().tombstone_ms = tombstone_ms;
-    }
-
     pub fn noted(&self) -> PartitionCopy {
         self.node.world.image().mirrors.partition(self.id)
     }
 
     /// Begins what is due.
-    pub fn tick(self: &Rc<Self>, now: Instant, image: &Image) {
+    pub fn tick(self: &Rc<Self>, now: Instant) {
         let (mut state, this) = (self.state.borrow_mut(), Rc::clone(self));
         let attempt = state.attempt;
         match state.stage {
@@ -154,17 +152,14 @@ impl<W: World> Follower<W> {
                 // The source may start within a batch, which has to be here first.
                 let trim = Some(state.source_start)
                     .filter(|start| state.start < *start && *start <= state.committed);
-                // An older time only makes the next leader more careful.
-                let is_due = |ms: i64| {
-                    state.level_ms - image.mirrors.partition(self.id).level_ms > (ms / 16).max(1000)
-                };
-                let level_ms = state.tombstone_ms.is_some_and(is_due).then_some(state.level_ms);
-                if trim.is_some() || level_ms.is_some() {
+                if let Some(before) = trim {
                     state.is_tidying = true;
                     self.spawn(attempt, async move {
-                        let outcome = this.tidy(trim, level_ms).await;
-                        this.state.borrow_mut().is_tidying = false;
-                        outcome
+                        let outcome = this.step(CopyStep::Trim(before)).await;
+                        let mut state = this.state.borrow_mut();
+                        state.is_tidying = false;
+                        state.start = outcome?.start;
+                        Ok(())
                     });
                 }
             }
@@ -208,20 +203,22 @@ impl<W: World> Follower<W> {
             }
             Trouble::Lasting(why) => {
                 state.stage = Stage::Busy;
-                self.spawn(state.attempt, async move {
-                    this.note(CopyNote::Failed(why.clone())).await?;
-                    tracing::error!(target: LOG, "mirror {}: topic {} has failed, and keeps what it has: {why}", this.source.name, this.topic);
-                    Ok(())
-                });
+                self.spawn(state.attempt, async move { Ok(this.fail(why).await?) });
             }
         }
     }
 
-    async fn note(&self, note: CopyNote) -> Result<()> {
+    pub async fn fail(&self, why: String) -> Result<()> {
+        self.note(CopyNote::Failed(why.clone())).await?;
+        tracing::error!(target: LOG, "mirror {}: topic {} has failed, and keeps what it has: {why}", self.source.name, self.topic);
+        Ok(())
+    }
+
+    pub async fn note(&self, note: CopyNote) -> Result<()> {
         self.node.propose(MirrorChange::Note(self.id, self.epoch, note)).await
     }
 
-    fn refusal(&self, error: PartitionError) -> Trouble {
+    pub(crate) fn refusal(&self, error: PartitionError) -> Trouble {
         let (topic, index, node) = (&self.topic, self.id.index, self.node.settings.node);
         match error {
             PartitionError::BatchTooLarge => Trouble::Lasting(format!(
@@ -258,7 +255,7 @@ impl<W: World> Follower<W> {
         let (topic, copy) = (layout.topic(&self.topic)?, image.mirrors.topics.get(&self.id.topic));
         copy.map_or(Ok(()), |copy| history::check_topic(copy, topic)).map_err(Trouble::Lasting)?;
         (state.place, state.source_id) = (Some(layout.place(&self.topic, self.id.index)?), topic.id);
-        state.level_ms = state.level_ms.max(self.noted().level_ms);
+        state.may_have_open = !log.is_empty();
         state.stage = Stage::Unchecked;
         Ok(())
     }
@@ -311,42 +308,72 @@ impl<W: World> Follower<W> {
             let Some(floor) = first.filter(|_| start >= asked) else { return Ok(()) };
             if floor > state.next {
                 state.stage = Stage::Busy;
-                self.spawn(attempt, async move { Ok(this.note(CopyNote::Floor(floor)).await?) });
+                self.spawn(attempt, async move { this.begin_anew(floor).await });
                 return Ok(());
             }
         }
-        let Appends { runs, highest_epoch, thinned_at } =
-            Appends::of(place, &records, &batches, state.next, state.last)?;
-        let is_empty = state.start == state.next;
-        if is_empty {
-            state.level_ms = asked_ms;
+        state.goal.get_or_insert((asked_ms, end));
+        if !state.may_have_open || batches::before_gap(&batches, state.next).len() == batches.len() {
+            drop(state);
+            return self.take(place, &records, &batches, Vec::new());
         }
-        if let Some((at, kept_ms)) = thinned_at.zip(state.tombstone_ms).filter(|_| !is_empty)
-            && self.node.world.wall_ms() - state.level_ms > kept_ms
-        {
-            return Err(Trouble::Lasting(format!(
-                "the copy of {place} has been behind for longer than delete.retention.ms, and the source has compacted \
-                 offset {at} meanwhile, so a deleted key might stay: raise that setting at the source"
-            )));
+        state.stage = Stage::Busy;
+        drop(state);
+        self.hold(records.len());
+        let place = place.clone();
+        self.spawn(attempt, async move {
+            let is_current = || this.state.borrow().attempt == attempt;
+            while is_current() && this.state.borrow().uncommitted_bytes > records.len() {
+                this.node.world.sleep(ROOM_POLL).await;
+            }
+            let open = audit::lost_transactions(&this.node, &this, &place, &batches).await;
+            this.release(records.len());
+            if !is_current() {
+                return Ok(());
+            }
+            let open = open?;
+            this.state.borrow_mut().may_have_open = open.count > 0;
+            this.state.borrow_mut().stage = Stage::Fetching;
+            this.take(&place, &records, &batches, open.aborts)
+        });
+        Ok(())
+    }
+
+    /// Appends the batches of an answer, once the metadata has what the next leader must know of them.
+    fn take(
+        self: &Rc<Self>,
+        place: &Place,
+        records: &Bytes,
+        batches: &[Batch],
+        aborts: Vec<Bytes>,
+    ) -> Result<(), Trouble> {
+        let (mut state, this) = (self.state.borrow_mut(), Rc::clone(self));
+        let Appends { runs, highest_epoch, thinned_at } =
+            Appends::of(place, records, batches, state.next, state.last, aborts)?;
+        let (attempt, next) = (state.attempt, runs.last().map_or(state.next, |(_, end)| *end));
+        // One answer is of one moment, so only what was fetched before it can be out of date.
+        if thinned_at.is_some() && state.start < state.next {
+            state.audit.on_thinned(next);
         }
         if !batches.is_empty() {
             (state.last, state.served_at) = (None, self.node.world.now());
         }
-        state.goal.get_or_insert((asked_ms, end));
+        state.may_have_open |= batches.iter().any(|batch| batch.header.attributes.is_transactional());
         state.on_committed(Offset::ZERO);
-        let Some(&(_, next)) = runs.last() else { return Ok(()) };
-        let (bytes, level_ms) = (runs.iter().map(|(run, _)| run.len()).sum(), state.level_ms);
         state.next = next;
-        state.uncommitted_bytes += bytes;
-        self.node.uncommitted_bytes.update(|all| all + bytes);
-        if highest_epoch <= self.noted().source_epoch && !(is_empty && state.tombstone_ms.is_some()) {
+        let is_noted = state.audit.is_noted && highest_epoch <= self.noted().source_epoch;
+        if !is_noted {
+            state.stage = Stage::Busy;
+        }
+        drop(state);
+        let bytes = runs.iter().map(|(run, _)| run.len()).sum();
+        self.hold(bytes);
+        if is_noted {
             self.append(attempt, runs);
             return Ok(());
         }
-        // The next leader has to know which epoch to ask the source about.
-        state.stage = Stage::Busy;
         self.spawn(attempt, async move {
-            let noted = this.note(CopyNote::Progress { source_epoch: highest_epoch, level_ms }).await;
+            let noted = audit::note(&this, highest_epoch).await;
             if noted.is_ok() && this.state.borrow().attempt == attempt {
                 this.state.borrow_mut().stage = Stage::Fetching;
                 this.append(attempt, runs);
@@ -356,6 +383,22 @@ impl<W: World> Follower<W> {
             Ok(noted?)
         });
         Ok(())
+    }
+
+    /// Lets the log begin at `floor`. That is a gap, unless the copy has only now begun.
+    async fn begin_anew(&self, floor: Offset) -> Result<(), Trouble> {
+        let (noted, next) = (self.noted(), self.state.borrow().next);
+        let has_begun = noted.audit != StoredAudit::default() || noted.source_epoch.is_some();
+        if has_begun {
+            self.state.borrow_mut().audit.current.has_gap = true;
+            audit::note(self, None).await?;
+            tracing::warn!(
+                target: LOG,
+                "mirror {}: {}/{} has a gap: the source has deleted the offsets from {next} to {floor} before they were copied",
+                self.source.name, self.topic, self.id.index
+            );
+        }
+        Ok(self.note(CopyNote::Floor(floor)).await?)
     }
 
     fn append(self: &Rc<Self>, attempt: u64, runs: Vec<(Bytes, Offset)>) {
@@ -373,20 +416,14 @@ impl<W: World> Follower<W> {
         }
     }
 
+    fn hold(&self, bytes: usize) {
+        self.state.borrow_mut().uncommitted_bytes += bytes;
+        self.node.uncommitted_bytes.update(|all| all + bytes);
+    }
+
     fn release(&self, bytes: usize) {
         self.state.borrow_mut().uncommitted_bytes -= bytes;
         self.node.uncommitted_bytes.update(|all| all - bytes);
-    }
-
-    async fn tidy(&self, trim: Option<Offset>, level_ms: Option<i64>) -> Result<(), Trouble> {
-        if let Some(before) = trim {
-            let start = self.step(CopyStep::Trim(before)).await?.start;
-            self.state.borrow_mut().start = start;
-        }
-        if let Some(level_ms) = level_ms {
-            self.note(CopyNote::Progress { source_epoch: None, level_ms }).await?;
-        }
-        Ok(())
     }
 
     /// Does this partition's part of a promotion. The end is noted before markers follow it.
@@ -413,10 +450,4 @@ impl<W: World> Follower<W> {
             problem: self.problem(),
         }
     }
-}
-
-/// Returns how long the source keeps the tombstones of a topic, if that is compacted.
-pub fn tombstone_ms(topic: TopicId, image: &Image) -> Option<i64> {
-    let log = whole_log(image.topic_by_id(topic)?, image, &TopicDefaults::default());
-    log.compact.then_some(log.tombstone_ms)
 }

@@ -6,26 +6,35 @@
 //! | who | does | file |
 //! |---|---|---|
 //! | a partition's leader | compares the two histories, fetches, and appends | `history.rs`, `fetcher.rs`, `follower.rs` |
-//! | the controller | follows the source's topics, settings and groups | `topics.rs`, `groups.rs` |
-//! | the node that an operator asks | creates and promotes | `commands.rs` |
+//! | a partition's leader | compares the records if the source has compacted some first | `audit.rs`, `compare.rs` |
+//! | the controller | follows the source's topics, settings and groups | `topics.rs`, `groups.rs`, `shares.rs` |
+//! | the node that an operator asks | creates, verifies and promotes | `commands.rs`, `verify.rs`, `switch.rs` |
 
 #![expect(async_fn_in_trait, reason = "all tasks stay on one thread")]
 #![allow(missing_docs)]
 
+mod audit;
 mod batches;
 mod codes;
 mod commands;
+mod compare;
 mod fetcher;
 mod follower;
 mod groups;
 mod history;
+pub mod leftovers;
+mod members;
 mod mirror;
-mod names;
 mod offsets;
+mod reader;
+mod recopy;
+mod shares;
 mod source;
 pub mod status;
+mod switch;
 mod throttle;
 mod topics;
+mod verify;
 
 use std::cell::{Cell, RefCell};
 use std::ops::RangeInclusive;
@@ -47,6 +56,7 @@ use highwater_shards::time::Instant;
 pub use self::commands::{Order, Progress};
 use self::mirror::Mirror;
 use self::status::NodeReport;
+use self::verify::Verifications;
 
 /// How often the tasks look for new work.
 const TICK: Duration = Duration::from_millis(50);
@@ -55,6 +65,9 @@ const ROOM_POLL: Duration = Duration::from_millis(4);
 /// The control core's queue of requests is shared with clients.
 const REQUESTS_MAX: usize = 512;
 const LOG: &str = "highwater::mirror";
+
+/// The error of [`World::call`] if an answer is larger than any batch that a node can replicate.
+pub const OVERSIZED: &str = "an answer is too large to be read";
 
 /// The error is for an operator, and never holds a secret.
 pub type Result<T, E = String> = std::result::Result<T, E>;
@@ -70,6 +83,12 @@ enum Trouble {
 impl From<String> for Trouble {
     fn from(why: String) -> Self {
         Self::Passing(why)
+    }
+}
+
+impl From<Trouble> for String {
+    fn from((Trouble::Passing(why) | Trouble::Lasting(why)): Trouble) -> Self {
+        why
     }
 }
 
@@ -106,7 +125,8 @@ pub trait World: 'static {
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub node: NodeId,
-    /// Half is for the answers of fetches, and half for batches that are not committed yet.
+    /// Half is for the answers of fetches, and half for batches that are not committed yet. A comparison takes a quarter more
+    /// for keys.
     pub memory_bytes: usize,
     /// The largest batch that this node takes from a producer.
     pub batch_bytes_max: u32,
@@ -154,14 +174,16 @@ impl<W: World> Node<W> {
 pub struct NodeMirrors<W> {
     node: Rc<Node<W>>,
     running: RefCell<Vec<Rc<Mirror<W>>>>,
+    verifications: Verifications,
 }
 
 impl<W: World> NodeMirrors<W> {
     pub fn new(world: W, settings: Settings) -> Rc<Self> {
-        let (fetchers, uncommitted_bytes, requests, reads, running) = Default::default();
+        let (fetchers, uncommitted_bytes, requests, reads, running, verifications) = Default::default();
         Rc::new(Self {
             node: Rc::new(Node { world, settings, fetchers, uncommitted_bytes, requests, reads }),
             running,
+            verifications,
         })
     }
 

@@ -8,19 +8,22 @@ use std::time::Duration;
 
 use highwater_metadata::image::Image;
 use highwater_metadata::mirrors::MirrorSpec;
-use highwater_shards::ids::{PartitionId, Revision};
+use highwater_shards::ids::{NodeId, PartitionId, Revision};
 use highwater_shards::mail::copy::CopyPhase;
 use highwater_shards::time::Instant;
 
-use crate::follower::{Follower, Stage, tombstone_ms};
+use crate::follower::{Follower, Stage};
 use crate::groups::{self, Care};
+use crate::leftovers::Leftover;
 use crate::offsets::indexes;
 use crate::source::Source;
 use crate::status::{NodeReport, TopicFigures};
 use crate::throttle::Throttle;
-use crate::{LOG, Node, Peer, Result, World, fetcher, topics};
+use crate::{LOG, Node, Peer, Result, World, audit, fetcher, topics};
 
 const LOG_EVERY: Duration = Duration::from_secs(30);
+/// A report names no more groups.
+const LEFTOVERS_MAX: usize = 1000;
 
 /// The periodic jobs, which do not wait for each other.
 #[derive(Clone, Copy, PartialEq)]
@@ -28,27 +31,29 @@ enum Job {
     Layout,
     Topics,
     Groups,
+    Comparisons,
 }
 
 pub struct Mirror<W> {
-    node: Rc<Node<W>>,
+    pub(crate) node: Rc<Node<W>>,
     pub source: Rc<Source>,
     followers: RefCell<BTreeMap<PartitionId, Rc<Follower<W>>>>,
-    throttle: Throttle,
+    pub throttle: Throttle,
     fetchers: RefCell<Vec<Peer>>,
     /// The metadata that `followers` follow.
     revision: Cell<Revision>,
     /// By [`Job`].
-    problems: RefCell<[Option<String>; 3]>,
+    problems: RefCell<[Option<String>; 4]>,
     /// How many groups the last round has copied, on the controller.
     groups: Cell<Option<usize>>,
+    leftovers: RefCell<Vec<Leftover>>,
     log_at: Cell<Instant>,
     is_deleted: Cell<bool>,
 }
 
 impl<W: World> Mirror<W> {
     pub fn start(node: &Rc<Node<W>>, spec: &MirrorSpec) -> Rc<Self> {
-        let (followers, throttle, fetchers, revision, problems, groups, log_at, is_deleted) =
+        let (followers, throttle, fetchers, revision, problems, groups, leftovers, log_at, is_deleted) =
             Default::default();
         let source = Rc::new(Source::new(&spec.name, Some(spec.cluster_id.clone())));
         let this = Rc::new(Self {
@@ -60,10 +65,11 @@ impl<W: World> Mirror<W> {
             revision,
             problems,
             groups,
+            leftovers,
             log_at,
             is_deleted,
         });
-        for job in [Job::Layout, Job::Topics, Job::Groups] {
+        for job in [Job::Layout, Job::Topics, Job::Groups, Job::Comparisons] {
             node.world.spawn(Box::pin(Rc::clone(&this).repeat(job)));
         }
         this
@@ -86,7 +92,7 @@ impl<W: World> Mirror<W> {
         }
         let now = self.node.world.now();
         for follower in self.followers.borrow().values() {
-            follower.tick(now, image);
+            follower.tick(now);
             let state = follower.state.borrow();
             if let Some(place) = state.place.as_ref().filter(|_| state.stage == Stage::Unchecked) {
                 self.ensure_fetcher(&place.leader);
@@ -103,15 +109,15 @@ impl<W: World> Mirror<W> {
             else {
                 continue;
             };
-            let tombstone_ms = tombstone_ms(id, image);
+            let is_compacted = topics::is_compacted(topic, image);
             for (index, state) in indexes(topic.partitions.len()).zip(&topic.partitions) {
                 leaders.extend(state.leader.filter(|leader| !leaders.contains(leader)));
                 let (id, role) = (topic.partition_id(index), (state.leader_epoch, phase));
                 if state.leader == Some(self.node.settings.node) && !image.mirrors.partition(id).is_sealed {
                     let known = before.remove(&id).filter(|known| (known.epoch, known.phase) == role);
-                    let follower = known
-                        .unwrap_or_else(|| Follower::new(&self.node, &self.source, &topic.name, id, role));
-                    follower.configure(tombstone_ms);
+                    let follower = known.unwrap_or_else(|| {
+                        Follower::new(&self.node, &self.source, &topic.name, id, role, is_compacted)
+                    });
                     followers.insert(id, follower);
                 }
             }
@@ -163,14 +169,29 @@ impl<W: World> Mirror<W> {
                 self.followers.borrow().values().for_each(Follower::on_layout);
                 outcome?;
             }
-            _ if image.controller != Some(self.node.settings.node) || !is_reachable => self.groups.set(None),
+            Job::Comparisons => {
+                let (followers, mut outcome) =
+                    (Vec::from_iter(self.followers.borrow().values().cloned()), Ok(()));
+                for follower in followers.iter().filter(|_| is_reachable) {
+                    outcome = outcome.and(audit::compare(&self.node, &self.throttle, follower).await);
+                }
+                outcome.map_err(|why| format!("a copy is not compared with its source: {why}"))?;
+            }
+            _ if keeper(&image) != Some(self.node.settings.node) || !is_reachable => {
+                self.groups.set(None);
+                self.leftovers.take();
+            }
             Job::Topics => {
                 let aligned = topics::align(&self.node, &spec, &layout, &|_| true).await;
                 aligned.and(topics::find_stranded(&self.node, &spec, &layout).await)?;
             }
-            Job::Groups => self
-                .groups
-                .set(Some(groups::copy(&self.node, &spec, &layout, &|_| true, Care::Routine).await?.count)),
+            Job::Groups => {
+                let copied =
+                    groups::copy(&self.node, &spec, &layout, &|_| true, Care::Routine, &Cell::default())
+                        .await?;
+                self.groups.set(Some(copied.count));
+                self.leftovers.replace(copied.leftovers.into_iter().take(LEFTOVERS_MAX).collect());
+            }
         }
         Ok(())
     }
@@ -207,6 +228,18 @@ impl<W: World> Mirror<W> {
             groups: self.groups.get(),
             topics,
             skipped: skipped.unwrap_or_default(),
+            leftovers: self.leftovers.borrow().clone(),
         }
     }
+}
+
+/// Returns the node that follows the topics and groups: the controller, unless it cannot reach sources.
+fn keeper(image: &Image) -> Option<NodeId> {
+    let running = image.nodes.keys().copied().filter(|node| image.is_active(*node));
+    image
+        .controller
+        .into_iter()
+        .chain(running)
+        .find(|node| !image.lacks_sources(*node))
+        .filter(|_| image.controller.is_some())
 }

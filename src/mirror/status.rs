@@ -1,6 +1,6 @@
 //! The state of mirrors, from the metadata and from what each node reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use highwater_metadata::image::Image;
@@ -9,9 +9,12 @@ use highwater_metadata::topic_config::shorten;
 use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::leftovers::Leftover;
+use crate::topics::doubts;
+
 /// What to do about a failed topic.
-pub const REMEDY: &str = "`highwater mirror promote --accept-loss` keeps what the copy has. If the source has all that you need, delete the \
-                          topic here, and it is copied anew";
+pub const REMEDY: &str = "`highwater mirror recopy` copies it again, and keeps the offsets of its groups. If the source is lost, \
+                          `highwater mirror promote --accept-loss` keeps what the copy has";
 
 pub fn unknown(mirror: &str) -> String {
     format!("there is no mirror {:?}; `highwater mirror status` lists them", shorten(mirror))
@@ -48,6 +51,9 @@ pub struct NodeReport {
     /// For the partitions that the node leads.
     pub topics: Vec<(Arc<str>, TopicFigures)>,
     pub skipped: Vec<Arc<str>>,
+    /// Those of groups. Nodes send them apart, since older releases would not read a longer report.
+    #[serde(skip)]
+    pub leftovers: Vec<Leftover>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -60,6 +66,9 @@ pub struct TopicStatus {
     /// The time since the copy last had all that the source had.
     pub lag_seconds: Option<u64>,
     pub reason: Option<String>,
+    /// The partitions that have yet to be compared with the source.
+    #[serde(default)]
+    pub unverified: usize,
 }
 
 impl TopicStatus {
@@ -76,6 +85,9 @@ pub struct MirrorStatus {
     /// How many groups have offsets in the topics that are `copying`.
     pub groups: Option<usize>,
     pub topics: Vec<TopicStatus>,
+    /// What a move would leave behind now.
+    #[serde(default)]
+    pub leftovers: Vec<Leftover>,
 }
 
 pub const STATES: [&str; 5] = ["copying", "failed", "promoting", "promoted", "stranded"];
@@ -95,6 +107,7 @@ pub type NodeReports = Result<Vec<NodeReport>, String>;
 
 pub fn of(spec: &MirrorSpec, image: &Image, nodes: &BTreeMap<NodeId, NodeReports>) -> MirrorStatus {
     let (mut error, mut groups, mut topics) = (None, None, BTreeMap::new());
+    let mut leftovers = BTreeSet::new();
     let mut figures = BTreeMap::<&str, TopicFigures>::new();
     for (node, reports) in nodes {
         let report = reports.iter().flatten().find(|report| *report.mirror == spec.name);
@@ -103,6 +116,8 @@ pub fn of(spec: &MirrorSpec, image: &Image, nodes: &BTreeMap<NodeId, NodeReports
         let Some(report) = report else { continue };
         groups = groups.or(report.groups);
         report.topics.iter().for_each(|(topic, more)| figures.entry(topic).or_default().add(more));
+        leftovers
+            .extend(report.leftovers.iter().cloned().chain(report.skipped.iter().map(Leftover::skipped)));
         for name in &report.skipped {
             let reason = Some("another local topic has this name".into());
             topics.insert(
@@ -133,7 +148,9 @@ pub fn of(spec: &MirrorSpec, image: &Image, nodes: &BTreeMap<NodeId, NodeReports
             records: whole.map(|known| known.records),
             lag_seconds: whole.map(|known| known.lag_ms / 1000),
             reason,
+            unverified: if copy.state == CopyState::Copying { doubts(topic, image).count() } else { 0 },
         };
+        leftovers.extend(Leftover::gap(topic, image));
         topics.insert(&topic.name, status);
     }
     MirrorStatus {
@@ -142,5 +159,6 @@ pub fn of(spec: &MirrorSpec, image: &Image, nodes: &BTreeMap<NodeId, NodeReports
         error,
         groups,
         topics: topics.into_values().collect(),
+        leftovers: leftovers.into_iter().collect(),
     }
 }

@@ -7,24 +7,26 @@ use highwater_kafka::messages::cluster::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult,
 };
 use highwater_metadata::image::{Image, Topic};
-use highwater_metadata::mirrors::{COPIED_SETTINGS, CopyState, MirrorChange, MirrorSpec, TopicCopy};
+use highwater_metadata::mirrors::{
+    COPIED_SETTINGS, CopyState, EPOCH_LEAD, MirrorChange, MirrorSpec, TopicCopy,
+};
 use highwater_metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, MirrorRequest, MorePartitions, NewTopic,
 };
-use highwater_metadata::topic_config::{SEGMENT_BYTES_MIN, normalize, shorten};
-use highwater_shards::ids::LeaderEpoch;
+use highwater_metadata::topic_config::{SEGMENT_BYTES_MIN, TopicDefaults, normalize, shorten, whole_log};
+use highwater_metadata::wildcards::is_chosen;
+use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex};
 
 use crate::codes::check;
 use crate::history::is_same_topic;
-use crate::names::is_chosen;
 use crate::offsets::{Bound, bounds, indexes};
 use crate::source::{Layout, SourceTopic};
 use crate::{LOG, Node, Result, World};
 
-/// How far a copy's leader epochs lie above its source's. A consumer hangs if it brings an epoch above the leader's.
-const EPOCH_LEAD: u32 = 1 << 20;
 const TOPICS_AT_ONCE: usize = 200;
 const RESOURCE_TOPIC: i8 = 2;
+/// Before Kafka 4.0 this bounds timestamps on each side for which no bound of its own is set.
+const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
 
 /// Restricts a job to some topics.
 pub type TopicFilter<'a> = &'a dyn Fn(&str) -> bool;
@@ -48,6 +50,18 @@ pub fn following<'a>(
     (copy.state == CopyState::Copying && is_same_topic(copy, source)).then_some(topic)
 }
 
+pub fn is_compacted(topic: &Topic, image: &Image) -> bool {
+    whole_log(topic, image, &TopicDefaults::default()).compact
+}
+
+/// Returns the partitions of a copy that are in doubt, and how far each has been compared.
+pub fn doubts<'a>(topic: &'a Topic, image: &'a Image) -> impl Iterator<Item = (PartitionIndex, Offset)> + 'a {
+    let is_compacted = is_compacted(topic, image);
+    indexes(topic.partitions.len()).filter_map(move |index| {
+        Some((index, image.mirrors.partition(topic.partition_id(index)).audit.read(is_compacted).doubt?))
+    })
+}
+
 /// Returns the chosen topics whose names other local topics have.
 pub fn skipped(spec: &MirrorSpec, layout: &Layout, image: &Image) -> Vec<Arc<str>> {
     let is_taken = |name: &str| image.topic_like(name).is_some() && copy_of(spec, image, name).is_none();
@@ -62,11 +76,7 @@ pub async fn align<W: World>(
     only: TopicFilter<'_>,
 ) -> Result<()> {
     let image = node.world.image();
-    let is_new = |name: &str| {
-        is_chosen(&spec.topics, name)
-            && image.topic_like(name).is_none()
-            && !spec.retired.iter().any(|it| it == name)
-    };
+    let is_new = |name: &str| spec.wants(name) && image.topic_like(name).is_none();
     let all = layout.topics.iter().filter(|(name, source)| {
         only(name) && (is_new(name) || following(spec, &image, name, source).is_some())
     });
@@ -75,7 +85,9 @@ pub async fn align<W: World>(
         let resources = some.iter().map(|(name, _)| DescribeConfigsResource {
             resource_type: RESOURCE_TOPIC,
             resource_name: name.to_string(),
-            configuration_keys: Some(COPIED_SETTINGS.map(String::from).into()),
+            configuration_keys: Some(
+                COPIED_SETTINGS.into_iter().chain([TIMESTAMP_DIFFERENCE]).map(String::from).collect(),
+            ),
         });
         let request = DescribeConfigsRequest { resources: resources.collect(), ..Default::default() };
         let answer = node.world.call(&layout.informant, 1..=4, request).await?;
@@ -104,8 +116,11 @@ fn settings(
     let is_empty = |value: &Option<String>| matches!(value.as_deref(), Some("" | "none"));
     let keeps_all =
         described.configs.iter().any(|config| config.name == "cleanup.policy" && is_empty(&config.value));
+    let told = |name: &str| described.configs.iter().find(|config| config.name == name)?.value.as_deref();
     let value = |name: &str| {
-        let text = described.configs.iter().find(|config| config.name == name)?.value.as_deref()?;
+        let is_open = matches!(name, "message.timestamp.after.max.ms" | "message.timestamp.before.max.ms")
+            && told(name).is_none_or(|text| text.parse() == Ok(i64::MAX));
+        let text = told(TIMESTAMP_DIFFERENCE).filter(|_| is_open).or(told(name))?;
         Some(match (name, text.parse::<i64>()) {
             ("cleanup.policy", _) if keeps_all => "delete".into(),
             ("retention.bytes" | "retention.ms", _) if keeps_all => "-1".into(),
@@ -124,6 +139,15 @@ fn settings(
     Ok(COPIED_SETTINGS.iter().filter_map(|&name| Some((name.into(), value(name)?))).collect())
 }
 
+/// Returns the leader epoch with which a copy of this topic begins.
+pub fn first_epoch(source: &SourceTopic) -> Result<LeaderEpoch> {
+    let first_epoch = LeaderEpoch(source.highest_epoch.0 + EPOCH_LEAD);
+    if i32::try_from(first_epoch.0 + EPOCH_LEAD).is_err() {
+        return Err(format!("its leader epoch {} leaves no room for higher ones", source.highest_epoch));
+    }
+    Ok(first_epoch)
+}
+
 async fn create<W: World>(
     node: &Node<W>,
     spec: &MirrorSpec,
@@ -131,10 +155,7 @@ async fn create<W: World>(
     source: &SourceTopic,
     settings: Vec<(String, String)>,
 ) -> Result<()> {
-    let first_epoch = LeaderEpoch(source.highest_epoch.0 + EPOCH_LEAD);
-    if i32::try_from(first_epoch.0 + EPOCH_LEAD).is_err() {
-        return Err(format!("its leader epoch {} leaves no room for higher ones", source.highest_epoch));
-    }
+    let first_epoch = first_epoch(source)?;
     let (config, partitions) =
         (settings.into_iter().map(|(key, value)| (key, Some(value))).collect(), source.leaders.len() as u32);
     // The controller and an operator's command may both create it.
@@ -186,7 +207,10 @@ pub async fn find_stranded<W: World>(node: &Node<W>, spec: &MirrorSpec, layout: 
     let (image, mut places, mut ids) = (node.world.image(), Vec::new(), Vec::new());
     for (name, source) in &layout.topics {
         let promoted = copy_of(spec, &image, name).filter(|(_, copy)| copy.state == CopyState::Promoted);
-        let Some((topic, copy)) = promoted else { continue };
+        // A topic with such leader epochs is a copy of this one: the operator fails back.
+        let Some((topic, copy)) = promoted.filter(|(_, copy)| source.highest_epoch < copy.first_epoch) else {
+            continue;
+        };
         for place in indexes(source.leaders.len()).filter_map(|index| layout.place(name, index).ok()) {
             // A forgotten producer may also have made the topic again.
             let copied = image
@@ -211,4 +235,32 @@ pub async fn find_stranded<W: World>(node: &Node<W>, spec: &MirrorSpec, layout: 
         }
     }
     ends.into_iter().try_for_each(|end| end.map(drop))
+}
+
+#[cfg(test)]
+mod tests {
+    use highwater_kafka::messages::cluster::DescribeConfigsResourceResult;
+
+    use super::*;
+
+    #[test]
+    fn the_old_bound_of_timestamps_applies_where_no_new_one_is_set() {
+        let (after, before, none) = (COPIED_SETTINGS[5], COPIED_SETTINGS[6], &*i64::MAX.to_string());
+        let bounds = |told: &[(&str, &str)]| {
+            let configs = told.iter().map(|&(name, value)| DescribeConfigsResourceResult {
+                name: name.into(),
+                value: Some(value.into()),
+                ..Default::default()
+            });
+            let described = DescribeConfigsResult { configs: configs.collect(), ..Default::default() };
+            Vec::from_iter(settings(Some(&described), 1).unwrap().into_iter().map(|(_, value)| value))
+        };
+        assert_eq!(bounds(&[(TIMESTAMP_DIFFERENCE, none)]), [none, none], "Kafka 2.8");
+        assert_eq!(
+            bounds(&[(TIMESTAMP_DIFFERENCE, "7"), (after, "5"), (before, none)]),
+            ["5", "7"],
+            "Kafka 3.9"
+        );
+        assert_eq!(bounds(&[(after, "5"), (before, none)]), ["5", none], "Kafka 4");
+    }
 }

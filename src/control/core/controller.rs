@@ -184,6 +184,15 @@ pub(super) fn allow_unequal_batch_limits(image: &Image) -> Option<Command> {
     })
 }
 
+/// Returns the command that raises the feature level, if a node without `mirror.sources_dir` could lead a copy.
+pub(super) fn keep_copies_near_sources(image: &Image) -> Option<Command> {
+    image.awaits_sourceless_nodes().then(|| {
+        let level = FeatureLevel::RECOPIES;
+        tracing::info!("raising the feature level to {}, because a node lacks `mirror.sources_dir`", level.0);
+        Command::SetFeatureLevel(level)
+    })
+}
+
 /// Returns the command that stores those of a new controller's `defaults` that must be the same on all nodes.
 pub(super) fn cluster_wide_defaults(image: &Image, defaults: &TopicDefaults) -> Option<Command> {
     let set = |(key, value): (&str, &str)| ConfigChange {

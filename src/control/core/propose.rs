@@ -103,6 +103,7 @@ impl Control {
             }
             want(InternalCommand::RaiseLevel, self.controller.enable_majority_commit(image));
             want(InternalCommand::RaiseLevel, super::controller::allow_unequal_batch_limits(image));
+            want(InternalCommand::RaiseLevel, super::controller::keep_copies_near_sources(image));
         }
         all
     }

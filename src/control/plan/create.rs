@@ -24,6 +24,10 @@ pub(super) fn topics(plan: &mut RequestPlan, topics: &[NewTopic], context: &mut 
     let mut room = PARTITIONS_PER_REQUEST_MAX;
     let mut pack = CommandPacker::new(Command::CreateTopics);
     let mut placement_input = PlacementInput::new(context.image);
+    // The topic becomes a copy only after it is placed.
+    if plan.is_of_mirror {
+        placement_input.nodes.retain(|node| !context.image.lacks_sources(node.id));
+    }
     for (slot, topic) in topics.iter().enumerate() {
         let new = match once
             .check(&topic.name, "a topic")

@@ -2,7 +2,7 @@
 
 use std::slice::from_ref;
 
-use highwater_metadata::image::Topic;
+use highwater_metadata::image::{NodeInfo, Topic};
 use highwater_metadata::mirrors::{COPIED_SETTINGS, MirrorChange};
 use highwater_metadata::request::MirrorRequest;
 use highwater_metadata::topic_config::REMOTE;
@@ -23,11 +23,21 @@ pub(super) fn request(plan: &mut RequestPlan, request: &MirrorRequest, context: 
             );
         }
         MirrorRequest::Change(change) => {
+            let can_rise = check_level(FeatureLevel::RECOPIES, "`mirror recopy`", context.image);
+            let level = match (change, can_rise) {
+                (MirrorChange::Recopy { .. }, Err(refusal)) => return plan.refuse(0, refusal),
+                (MirrorChange::Recopy { .. } | MirrorChange::Promote { accepts_loss: true, .. }, Ok(())) => {
+                    FeatureLevel::RECOPIES
+                }
+                _ => FeatureLevel::MIRRORS,
+            };
             plan.push(Command::Mirror(change.clone()), vec![0], 0);
-            plan.raise_level(std::iter::once(FeatureLevel::MIRRORS), context.image);
+            plan.raise_level(std::iter::once(level), context.image);
         }
         MirrorRequest::Create(topic, copy) => {
-            let nodes = context.image.nodes.values().filter(|node| node.takes_replicas_when_up()).count();
+            let takes =
+                |node: &&NodeInfo| node.takes_replicas_when_up() && !context.image.lacks_sources(node.id);
+            let nodes = context.image.nodes.values().map(AsRef::as_ref).filter(takes).count();
             let least = context.defaults.replication_factor_in(context.image);
             let replication_factor =
                 topic.replication_factor.map(|factor| factor.min(nodes as u16).max(least));

@@ -10,8 +10,12 @@ use highwater_shards::mail::copy::CopyPhase;
 use super::{partition_ids, unknown};
 use crate::delta::Delta;
 use crate::image::{FeatureLevel, Image, PartitionState, Topic};
-use crate::mirrors::{CopyNote, CopyState, MIRRORS_MAX, MirrorChange, MirrorSpec, TopicCopy};
+use crate::mirrors::{
+    Audit, CopyNote, CopyState, MIRRORS_MAX, MirrorChange, MirrorSpec, PartitionCopy, TopicCopy,
+    next_generation,
+};
 use crate::request::{Refusal, Why};
+use crate::topic_config;
 
 fn conflict(words: impl Into<String>) -> Result<(), Refusal> {
     Err(Refusal::new(Why::Conflict, words))
@@ -32,6 +36,9 @@ impl Image {
             }
             MirrorChange::Promote { topics, accepts_loss } => {
                 return self.promote(topics, *accepts_loss, delta);
+            }
+            &MirrorChange::Recopy { topic, source_id, first_epoch, partitions } => {
+                return self.recopy(topic, (source_id, first_epoch), partitions as usize, delta);
             }
             MirrorChange::NextOffsetsRound => {
                 self.mirrors.offsets_round = self.mirrors.offsets_round.saturating_add(1)
@@ -90,6 +97,49 @@ impl Image {
         Ok(())
     }
 
+    /// The new topic has another id, so that no replica takes its old log for it.
+    fn recopy(
+        &mut self,
+        old: TopicId,
+        (source_id, first_epoch): (TopicId, LeaderEpoch),
+        partitions: usize,
+        delta: &mut Delta,
+    ) -> Result<(), Refusal> {
+        let (topic, id) =
+            (Arc::clone(self.topic_by_id(old).ok_or_else(|| unknown(old))?), next_generation(old));
+        if self.feature_level < FeatureLevel::RECOPIES || partitions == 0 || self.topic_by_id(id).is_some() {
+            return conflict(format!("topic '{}' cannot be copied again", topic.name));
+        }
+        let Some(copy) = self.mirrors.topics.get(&old).filter(|copy| copy.phase() == CopyPhase::Failed)
+        else {
+            return conflict(format!("topic '{}' has not failed", topic.name));
+        };
+        // The epochs that consumers have from the old copy count as the source's.
+        let first_epoch = topic
+            .partitions
+            .iter()
+            .fold(first_epoch, |least, state| least.max(LeaderEpoch(state.leader_epoch.0 + 1)));
+        let copy = TopicCopy { source_id, first_epoch, state: CopyState::Copying, ..copy.clone() };
+        let has_gap = |of: &PartitionId| self.mirrors.partition(*of).audit.read(false).has_gap;
+        let gaps = Vec::from_iter(partition_ids(&topic, 0).take(partitions).filter(has_gap));
+        self.delete_topic(old, delta)?;
+        let settings = topic_config::settings(&topic.config, self);
+        let first = |state: &PartitionState| {
+            let staying =
+                Vec::from_iter(state.replicas.iter().copied().filter(|node| !state.removing.contains(node)));
+            PartitionState { leader_epoch: first_epoch, ..self.initial_partition_state(&staying, settings) }
+        };
+        let partitions = topic.partitions.iter().take(partitions).map(first).collect();
+        let topic = Topic { id, partitions, ..Topic::clone(&topic) };
+        delta.changed.extend(partition_ids(&topic, 0));
+        self.put_topic(topic);
+        self.mirrors.topics.insert(id, copy);
+        let noted =
+            PartitionCopy { audit: Audit { doubt: None, has_gap: true }.into(), ..Default::default() };
+        self.mirrors.partitions.extend(gaps.into_iter().map(|of| (PartitionId { topic: id, ..of }, noted)));
+        Ok(())
+    }
+
     pub(super) fn forget_copy(&mut self, deleted: &Topic) {
         let promoted =
             self.mirrors.topics.remove(&deleted.id).filter(|copy| copy.phase() == CopyPhase::Promoted);
@@ -106,8 +156,14 @@ impl Image {
         }
         for &id in topics {
             if let Some(CopyPhase::Copying | CopyPhase::Failed) = self.mirrors.phase(id) {
-                let partitions = self.topic_by_id(id).expect("a copy goes with its topic").partitions.len();
-                self.set_copy_state(id, CopyState::Promoting(partitions as u32), delta);
+                let topic = Arc::clone(self.topic_by_id(id).expect("a copy goes with its topic"));
+                self.set_copy_state(id, CopyState::Promoting(topic.partitions.len() as u32), delta);
+                // A consumer that is ahead of the copy asks where its records end only when the leader epoch changes.
+                if accepts_loss && self.feature_level >= FeatureLevel::RECOPIES {
+                    for (id, state) in partition_ids(&topic, 0).zip(&topic.partitions) {
+                        self.begin_leader_epoch(id, state.clone(), delta);
+                    }
+                }
             }
         }
         Ok(())
@@ -120,19 +176,17 @@ impl Image {
         note: &CopyNote,
         delta: &mut Delta,
     ) -> Result<(), Refusal> {
-        let (mut state, mut noted) = (self.known_partition(id)?.0.clone(), self.mirrors.partition(id));
+        let (state, mut noted) = (self.known_partition(id)?.0.clone(), self.mirrors.partition(id));
         let Some(copy) = self.mirrors.topics.get(&id.topic).filter(|_| state.leader_epoch == epoch) else {
             return conflict(format!("partition {id} has another leader epoch"));
         };
         match (note, &copy.state) {
-            (CopyNote::Progress { source_epoch, level_ms }, CopyState::Copying) => {
-                (noted.source_epoch, noted.level_ms) = (noted.source_epoch.max(*source_epoch), *level_ms);
+            (CopyNote::Progress { source_epoch, audit }, CopyState::Copying) => {
+                (noted.source_epoch, noted.audit) = (noted.source_epoch.max(*source_epoch), *audit);
             }
             (CopyNote::Floor(floor), CopyState::Copying) => {
                 noted.floor = noted.floor.max(*floor);
-                state.leader_epoch.0 += 1;
-                state.partition_epoch.0 += 1;
-                self.put_state(id, state, delta);
+                self.begin_leader_epoch(id, state, delta);
             }
             (CopyNote::Failed(why), CopyState::Copying) => {
                 self.set_copy_state(id.topic, CopyState::Failed(why.as_str().into()), delta);
@@ -149,6 +203,12 @@ impl Image {
         }
         self.mirrors.partitions.insert(id, noted);
         Ok(())
+    }
+
+    fn begin_leader_epoch(&mut self, id: PartitionId, mut state: PartitionState, delta: &mut Delta) {
+        state.leader_epoch.0 += 1;
+        state.partition_epoch.0 += 1;
+        self.put_state(id, state, delta);
     }
 
     fn set_copy_state(&mut self, id: TopicId, state: CopyState, delta: &mut Delta) {

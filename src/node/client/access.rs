@@ -34,7 +34,14 @@ pub struct ConnectionSecurity {
     /// The private key for `cert_file`; `None` if `cert_file` also contains the key.
     pub key_file: Option<PathBuf>,
     pub login: Option<ClientCredentials>,
+    /// Verifies the peer in the place of webpki and `ca_file`.
+    pub verifier: Option<PeerVerifier>,
 }
+
+#[cfg(feature = "tls")]
+type PeerVerifier = std::sync::Arc<dyn rustls::client::danger::ServerCertVerifier>;
+#[cfg(not(feature = "tls"))]
+type PeerVerifier = std::convert::Infallible;
 
 #[derive(Clone)]
 pub struct ClientCredentials {
@@ -93,6 +100,11 @@ impl ConnectionSecurity {
                          `-addext basicConstraints=CA:FALSE` to `openssl req`"
                             .into()
                     }
+                    Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other)))
+                        if other.0.is::<io::Error>() =>
+                    {
+                        other.to_string()
+                    }
                     Some(rustls::Error::InvalidMessage(_)) | None => {
                         format!("is it a port without TLS? ({e})")
                     }
@@ -104,17 +116,25 @@ impl ConnectionSecurity {
     }
 
     #[cfg(feature = "tls")]
-    pub fn config(&self) -> Result<rustls::ClientConfig, String> {
-        use crate::pem::Pem;
+    pub(crate) fn roots(&self) -> Result<rustls::RootCertStore, String> {
         let mut roots = rustls::RootCertStore::empty();
         match &self.ca_file {
-            Some(path) => roots = Pem::read(path)?.roots()?,
+            Some(path) => roots = crate::pem::Pem::read(path)?.roots()?,
             None => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
         }
+        Ok(roots)
+    }
+
+    #[cfg(feature = "tls")]
+    pub fn config(&self) -> Result<rustls::ClientConfig, String> {
+        use crate::pem::Pem;
         let config = rustls::ClientConfig::builder_with_provider(highwater_shards::reactor::tls::provider())
             .with_safe_default_protocol_versions()
-            .expect("the provider has ciphers for TLS 1.2 and 1.3")
-            .with_root_certificates(roots);
+            .expect("the provider has ciphers for TLS 1.2 and 1.3");
+        let config = match self.verifier.clone() {
+            Some(verifier) => config.dangerous().with_custom_certificate_verifier(verifier),
+            None => config.with_root_certificates(self.roots()?),
+        };
         let Some(chain) = &self.cert_file else { return Ok(config.with_no_client_auth()) };
         let identity = Pem::read(chain)?.with_key(&Pem::read(self.key_file.as_ref().unwrap_or(chain))?)?;
         Ok(config

@@ -22,6 +22,8 @@ pub use access::{ANSWER_GRACE, BlockingStream, ClientCredentials, ConnectionSecu
 
 /// Maximum size of a response in bytes, enough for the largest batch that replicas copy.
 pub const ANSWER_BYTES_MAX: usize = 129 << 20;
+/// Ends the error for a larger one.
+pub(crate) const TOO_LARGE: &str = "which is more than this client reads";
 pub const CLIENT_ID: &str = "highwater-cli";
 
 /// A connection that knows which API versions the node offers.
@@ -170,6 +172,15 @@ impl<S: Read + Write> BlockingClient<S> {
         let mut len = [0; 4];
         self.stream.read_exact(&mut len).map_err(unreachable)?;
         let announced = i32::from_be_bytes(len);
+        // Only a Kafka goes on with the number of the request.
+        let mut correlation = [0; 4];
+        if usize::try_from(announced).is_ok_and(|len| len > ANSWER_BYTES_MAX)
+            && self.stream.read_exact(&mut correlation).is_ok()
+            && i32::from_be_bytes(correlation) == self.correlation
+        {
+            let why = format!("{} sends an answer of {announced} bytes, {TOO_LARGE}", self.address);
+            return Err(Failure::new(ExitStatus::Unreachable, why));
+        }
         let len = usize::try_from(announced)
             .ok()
             .filter(|len| *len <= ANSWER_BYTES_MAX)

@@ -306,6 +306,9 @@ fn boot_on_this_thread(
     };
     let mut declaration = config.declaration();
     declaration.services.clone_from(&extensions.services);
+    if config.mirror.sources_dir.is_none() {
+        declaration.services.insert(crate::metadata::mirrors::NO_SOURCES.into());
+    }
     let control = Control::new(
         ControlConfig {
             register,

@@ -3,7 +3,7 @@
 use highwater_shards::ids::Offset;
 
 use super::*;
-use crate::mirrors::{CopyNote, CopyState, MirrorChange, MirrorSpec, TopicCopy};
+use crate::mirrors::{Audit, CopyNote, CopyState, MirrorChange, MirrorSpec, StoredAudit, TopicCopy};
 use crate::topic_config::partition_config;
 
 const FIRST: LeaderEpoch = LeaderEpoch(9);
@@ -102,6 +102,41 @@ fn a_floor_begins_a_leader_epoch_and_fences_the_notes_of_the_last() {
 }
 
 #[test]
+fn a_failed_copy_is_replaced_by_one_that_keeps_its_name_its_gaps_and_its_groups() {
+    let (mut world, gap) = (World::mirroring(), Audit { doubt: None, has_gap: true });
+    let recopy = || MirrorChange::Recopy {
+        topic: HELD.topic,
+        source_id: TopicId(4),
+        first_epoch: FIRST,
+        partitions: 1,
+    };
+    let name = world.0.topic_by_id(HELD.topic).unwrap().name.clone();
+    world.apply(Command::SetFeatureLevel(FeatureLevel::RECOPIES));
+    assert!(!world.takes(recopy()), "it has not failed");
+    let audit = Audit { doubt: Some(Offset(5)), ..gap }.into();
+    assert!(world.notes(CopyNote::Progress { source_epoch: Some(LeaderEpoch(2)), audit }));
+    assert!(world.notes(CopyNote::Failed("why".into())) && world.takes(recopy()) && !world.takes(recopy()));
+    let (topic, mirrors) = (world.0.topic(&name).unwrap(), &world.0.mirrors);
+    assert!(topic.id != HELD.topic && mirrors.has_replaced(topic.id, HELD.topic));
+    assert!(
+        topic.partitions[0].leader_epoch > FIRST && mirrors.topics[&topic.id].state == CopyState::Copying
+    );
+    let noted = mirrors.partition(topic.partition_id(HELD.index));
+    assert_eq!((noted.source_epoch, noted.audit.read(true)), (None, gap));
+}
+
+#[test]
+fn an_audit_is_stored_as_no_time_and_a_time_is_a_doubt() {
+    for (doubt, has_gap, stored) in [(None, false, -1), (None, true, -2), (Some(Offset(5)), false, -23)] {
+        let audit = Audit { doubt, has_gap };
+        assert_eq!((audit.into(), StoredAudit(stored).read(true)), (StoredAudit(stored), audit));
+    }
+    let doubts =
+        [(0, true), (77, false), (77, true)].map(|(time, compacts)| StoredAudit(time).read(compacts).doubt);
+    assert_eq!(doubts, [None, None, Some(Offset::ZERO)]);
+}
+
+#[test]
 fn mirrors_keep_their_bytes() {
     // The topic's id is 244, 3.
     let mut world = World::mirroring();
@@ -109,7 +144,7 @@ fn mirrors_keep_their_bytes() {
     let note = MirrorChange::Note(
         HELD,
         FIRST,
-        CopyNote::Progress { source_epoch: Some(LeaderEpoch(2)), level_ms: 3 },
+        CopyNote::Progress { source_epoch: Some(LeaderEpoch(2)), audit: StoredAudit(3) },
     );
     let commands = [define(), adopt(), note.clone(), promote(true)].map(Command::Mirror).into();
     let rest = [37, 3, 244, 3, 0, 9, 0, 1, 2, 6, 37, 5, 1, 244, 3, 1];

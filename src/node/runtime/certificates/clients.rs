@@ -101,26 +101,6 @@ impl ClientVerifier {
         let chains = chains.build().map_err(|e| cas.fault(format!("cannot be used: {e}")))?;
         Ok(Self { chains, trusted: cas.certificates()?, anchors })
     }
-
-    fn verify_version_1(&self, leaf: &CertificateDer<'_>, parsed: &Certificate) -> Result<(), Error> {
-        let tbs = parsed.tbs_certificate();
-        let issuer = contents(tbs.issuer().to_der())?;
-        let is_issuer = |ca: &&TrustAnchor<'_>| *ca.subject == *issuer && ca.name_constraints.is_none();
-        let keys: Vec<_> = self.anchors.iter().filter(is_issuer).map(spki_for_anchor).collect();
-        if keys.is_empty() || tbs.extensions().is_some() {
-            return Err(CertificateRefusal::Version.into());
-        }
-        let id = id_of(tbs.signature())?;
-        let algorithms: Vec<_> =
-            ALGORITHMS.all.iter().copied().filter(|known| *known.signature_alg_id() == *id).collect();
-        if algorithms.is_empty() || parsed.signature_algorithm() != tbs.signature() {
-            return Err(CertificateRefusal::Algorithm.into());
-        }
-        let signed = AnyRef::from_der(leaf).and_then(|all| SliceReader::new(all.value())?.tlv_bytes());
-        let (signed, signature) = (signed.map_err(damaged)?, parsed.signature().raw_bytes());
-        let is_signed = keys.iter().any(|key| has_signed(key, &algorithms, signed, signature));
-        if is_signed { Ok(()) } else { Err(CertificateRefusal::Signature.into()) }
-    }
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -137,16 +117,9 @@ impl ClientCertVerifier for ClientVerifier {
             if tbs.version() != Version::V1 {
                 return self.chains.verify_client_cert(leaf, intermediates, now).map_err(with_cause);
             }
-            self.verify_version_1(leaf, &parsed)?;
+            verify_version_1(&self.anchors, leaf, &parsed)?;
         }
-        let validity = tbs.validity();
-        let [from, until] =
-            [validity.not_before, validity.not_after].map(|at| at.to_unix_duration().as_secs());
-        match now.as_secs() {
-            now if now < from => Err(CertificateError::NotValidYet.into()),
-            now if now > until => Err(CertificateError::Expired.into()),
-            _ => Ok(ClientCertVerified::assertion()),
-        }
+        check_dates(tbs, now).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -158,11 +131,7 @@ impl ClientCertVerifier for ClientVerifier {
         let Some(key) = bare_key(leaf) else {
             return self.chains.verify_tls12_signature(message, leaf, signed);
         };
-        let mut schemes = ALGORITHMS.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
-        match schemes.any(|(_, algorithms)| has_signed(&key, algorithms, message, signed.signature())) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
-        }
+        verify_tls12_with_key(message, &key, signed)
     }
 
     fn verify_tls13_signature(
@@ -190,8 +159,54 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
+pub(super) fn verify_version_1(
+    anchors: &[TrustAnchor<'_>],
+    leaf: &CertificateDer<'_>,
+    parsed: &Certificate,
+) -> Result<(), Error> {
+    let tbs = parsed.tbs_certificate();
+    let issuer = contents(tbs.issuer().to_der())?;
+    let is_issuer = |ca: &&TrustAnchor<'_>| *ca.subject == *issuer && ca.name_constraints.is_none();
+    let keys: Vec<_> = anchors.iter().filter(is_issuer).map(spki_for_anchor).collect();
+    if keys.is_empty() || tbs.extensions().is_some() {
+        return Err(CertificateRefusal::Version.into());
+    }
+    let id = id_of(tbs.signature())?;
+    let algorithms: Vec<_> =
+        ALGORITHMS.all.iter().copied().filter(|known| *known.signature_alg_id() == *id).collect();
+    if algorithms.is_empty() || parsed.signature_algorithm() != tbs.signature() {
+        return Err(CertificateRefusal::Algorithm.into());
+    }
+    let signed = AnyRef::from_der(leaf).and_then(|all| SliceReader::new(all.value())?.tlv_bytes());
+    let (signed, signature) = (signed.map_err(damaged)?, parsed.signature().raw_bytes());
+    let is_signed = keys.iter().any(|key| has_signed(key, &algorithms, signed, signature));
+    if is_signed { Ok(()) } else { Err(CertificateRefusal::Signature.into()) }
+}
+
+pub(super) fn check_dates(tbs: &TbsCertificate, now: UnixTime) -> Result<(), Error> {
+    let validity = tbs.validity();
+    let [from, until] = [validity.not_before, validity.not_after].map(|at| at.to_unix_duration().as_secs());
+    match now.as_secs() {
+        now if now < from => Err(CertificateError::NotValidYet.into()),
+        now if now > until => Err(CertificateError::Expired.into()),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn verify_tls12_with_key(
+    message: &[u8],
+    key: &SubjectPublicKeyInfoDer<'_>,
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let mut schemes = ALGORITHMS.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+    match schemes.any(|(_, algorithms)| has_signed(key, algorithms, message, signed.signature())) {
+        true => Ok(HandshakeSignatureValid::assertion()),
+        false => Err(CertificateError::BadSignature.into()),
+    }
+}
+
 /// Returns the key of a certificate that webpki does not take as a client's.
-fn bare_key(leaf: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
+pub(super) fn bare_key(leaf: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
     ParsedCertificate::try_from(leaf).err()?;
     Some(spki_for_anchor(&anchor_from_trusted_cert(leaf).ok()?))
 }
@@ -225,7 +240,7 @@ fn contents(encoded: der::Result<Vec<u8>>) -> Result<Vec<u8>, Error> {
     encoded.and_then(|encoded| Ok(AnyRef::from_der(&encoded)?.value().to_vec())).map_err(damaged)
 }
 
-fn damaged(error: der::Error) -> Error {
+pub(super) fn damaged(error: der::Error) -> Error {
     CertificateError::Other(OtherError(Arc::new(std::io::Error::other(format!("it is not X.509 ({error})")))))
         .into()
 }

@@ -6,6 +6,8 @@
 
 #[cfg(feature = "tls")]
 mod algorithms;
+#[cfg(all(feature = "tls", feature = "mirror"))]
+pub(super) mod brokers;
 #[cfg(feature = "tls")]
 mod clients;
 #[cfg(feature = "tls")]

@@ -6,14 +6,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use highwater_base::task::spawn_blocking;
-use highwater_mirror::{Peer, Result};
+use highwater_mirror::{OVERSIZED, Peer, Result};
 use highwater_shards::reactor::clock;
 use highwater_shards::time::Instant;
 use rustix::net::{Shutdown, shutdown};
 use tokio::sync::{mpsc, oneshot};
 
-use super::STOPPING;
 use super::source_file::{SourceFile, in_file_words};
+use super::{NO_SOURCES, STOPPING};
+use crate::client::TOO_LARGE;
 use crate::error::Failure;
 use crate::runtime::{Command, NodeClient, ask};
 
@@ -28,7 +29,7 @@ type Exchange = Box<dyn FnOnce(&mut NodeClient) -> Result<Box<dyn Any + Send>, F
 type Dial = Box<dyn FnOnce() -> Result<NodeClient> + Send>;
 
 pub(super) struct Connections {
-    folder: PathBuf,
+    folder: Option<PathBuf>,
     commands: mpsc::WeakSender<Command>,
     /// Each with the time of its last use.
     idle: RefCell<Vec<(Peer, NodeClient, Instant)>>,
@@ -37,7 +38,7 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    pub fn new(folder: PathBuf, commands: mpsc::WeakSender<Command>) -> Self {
+    pub fn new(folder: Option<PathBuf>, commands: mpsc::WeakSender<Command>) -> Self {
         Self { folder, commands, idle: RefCell::default(), dials: Cell::new(0) }
     }
 
@@ -66,6 +67,7 @@ impl Connections {
                 self.idle.borrow_mut().push((peer.clone(), client.on(socket), clock::now()));
                 return Ok(answer);
             }
+            Ok(Ok(Err(why))) if why.ends_with(TOO_LARGE) => OVERSIZED.into(),
             Ok(Ok(Err(why))) => why,
             Ok(Err(_)) => STOPPING.into(),
             Err(_) => format!("an answer of the source takes more than {} s", CALL_TIME_MAX.as_secs()),
@@ -89,7 +91,10 @@ impl Connections {
             }
             // The file is read each time, so a new password or certificate needs no restart.
             Peer::Source { mirror, address } => {
-                let (path, turn) = (self.folder.join(format!("{mirror}.yaml")), self.dials.get());
+                let (path, turn) = (
+                    self.folder.as_ref().ok_or(NO_SOURCES)?.join(format!("{mirror}.yaml")),
+                    self.dials.get(),
+                );
                 self.dials.set(turn + usize::from(address.is_none()));
                 Box::new(move || {
                     let SourceFile { bootstrap, access } = SourceFile::read(&path)?;

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
@@ -35,32 +35,52 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Longer than the deadlines of the operations.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(15);
 const STOPPING: &str = "the node is stopping";
+const NO_SOURCES: &str = "`mirror.sources_dir` is not set: set it on every node, and restart them in turn";
 
 enum Asked {
     Report(oneshot::Sender<NodeReports>),
     Order(Order, Duration, oneshot::Sender<Result<Progress>>),
 }
 
-/// Reaches the thread, if the node has one.
+type Start = Box<dyn FnOnce() -> std::io::Result<mpsc::Sender<Asked>> + Send>;
+
+struct MirrorThread {
+    /// A node without sources starts it only once the cluster has a mirror.
+    asks: LazyLock<std::io::Result<mpsc::Sender<Asked>>, Start>,
+    has_sources: bool,
+    images: watch::Receiver<Arc<Image>>,
+}
+
+/// Reaches the thread.
 #[derive(Default)]
-pub(crate) struct MirrorHandle(Option<mpsc::Sender<Asked>>);
+pub(crate) struct MirrorHandle(Option<MirrorThread>);
 
 impl MirrorHandle {
     pub async fn report(&self) -> NodeReports {
-        self.ask(Asked::Report).await
+        self.ask(false, Asked::Report).await
     }
 
     pub async fn carry_out(&self, order: Order, timeout: Duration) -> Result<Progress> {
-        self.ask(|reply| Asked::Order(order, timeout, reply)).await
+        let is_local = matches!(order, Order::Promote { accepts_loss: true, .. } | Order::Delete { .. });
+        self.ask(is_local, |reply| Asked::Order(order, timeout, reply)).await
     }
 
-    async fn ask<T>(&self, asked: impl FnOnce(oneshot::Sender<Result<T>>) -> Asked) -> Result<T> {
-        let thread = self
-            .0
-            .as_ref()
-            .ok_or("`mirror.sources_dir` is not set: set it on every node, and restart them in turn")?;
+    /// What `is_local` needs no source.
+    async fn ask<T>(
+        &self,
+        is_local: bool,
+        asked: impl FnOnce(oneshot::Sender<Result<T>>) -> Asked,
+    ) -> Result<T> {
+        let thread =
+            self.0.as_ref().filter(|it| it.has_sources || !it.images.borrow().mirrors.specs.is_empty());
+        let thread = thread.ok_or(NO_SOURCES)?;
+        let asks =
+            thread.asks.as_ref().map_err(|error| format!("the thread of mirrors does not start: {error}"))?;
+        if !(thread.has_sources || is_local) {
+            return Err(NO_SOURCES.into());
+        }
         let (reply, answer) = oneshot::channel();
-        thread.send(asked(reply)).await.map_err(|_| STOPPING)?;
+        asks.send(asked(reply)).await.map_err(|_| STOPPING)?;
         answer.await.map_err(|_| STOPPING)?
     }
 
@@ -70,27 +90,42 @@ impl MirrorHandle {
         commands: &mpsc::Sender<Command>,
         images: watch::Receiver<Arc<Image>>,
     ) -> std::io::Result<Self> {
-        let Some(folder) = config.mirror.sources_dir.clone() else { return Ok(Self(None)) };
         let settings = Settings {
             node: config.cluster.node_id,
             memory_bytes: memory_bytes as usize,
             batch_bytes_max: config.topic_defaults().batch_bytes_limit,
             interval: INTERVAL,
         };
-        let ((shards, inbox), commands, (thread, asked)) =
-            (side_thread::enter(gates), commands.downgrade(), mpsc::channel(16));
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_time().thread_name("mirror-call").build()?;
-        side_thread::spawn("mirror", plan, move || {
-            let (connections, (pending, count)) =
-                (Connections::new(folder, commands.clone()), Default::default());
-            let mirrors = NodeMirrors::new(
-                MirrorIo { connections, shards, pending, count, commands, images },
-                settings,
-            );
-            LocalSet::new().block_on(&runtime, serve(mirrors, inbox, asked));
-            runtime.shutdown_background();
-        })?;
+        let (folder, plan, gates, commands, own_images) = (
+            config.mirror.sources_dir.clone(),
+            plan.clone(),
+            gates.to_vec(),
+            commands.downgrade(),
+            images.clone(),
+        );
+        let has_sources = folder.is_some();
+        let start: Start = Box::new(move || {
+            let ((shards, inbox), (asks, asked)) = (side_thread::enter(&gates), mpsc::channel(16));
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_time()
+                .thread_name("mirror-call")
+                .build()?;
+            side_thread::spawn("mirror", &plan, move || {
+                let (connections, (pending, count)) =
+                    (Connections::new(folder, commands.clone()), Default::default());
+                let mirrors = NodeMirrors::new(
+                    MirrorIo { connections, shards, pending, count, commands, images: own_images },
+                    settings,
+                );
+                LocalSet::new().block_on(&runtime, serve(mirrors, inbox, asked));
+                runtime.shutdown_background();
+            })?;
+            Ok(asks)
+        });
+        let thread = MirrorThread { asks: LazyLock::new(start), has_sources, images };
+        if has_sources && let Err(error) = &*thread.asks {
+            return Err(std::io::Error::new(error.kind(), error.to_string()));
+        }
         Ok(Self(Some(thread)))
     }
 }

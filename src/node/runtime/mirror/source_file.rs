@@ -19,14 +19,21 @@ pub(super) struct SourceFile {
 
 impl SourceFile {
     pub fn read(path: &Path) -> Result<Self> {
-        let values = context::parse(path, &read_text(path, FILE_BYTES_MAX)?, std::env::var_os("HOME"))?;
+        let values = context::parse_with(
+            path,
+            &read_text(path, FILE_BYTES_MAX)?,
+            std::env::var_os("HOME"),
+            &["tls_pin", "tls_names"],
+        )?;
         let text = |key: &str| values.get(key).map(|value| value.to_string_lossy().into_owned());
         let file = |key: &str| values.get(key).map(PathBuf::from);
         let refuse = |why: &str| Err(format!("{}: {why}", path.display()));
-        let listed = text("bootstrap").unwrap_or_default();
-        let bootstrap =
-            Vec::from_iter(listed.split(',').map(str::trim).filter(|at| !at.is_empty()).map(String::from));
-        if bootstrap.is_empty() || listed.contains('/') {
+        let list = |key: &str| {
+            let listed = text(key).unwrap_or_default();
+            Vec::from_iter(listed.split(',').map(str::trim).filter(|item| !item.is_empty()).map(String::from))
+        };
+        let bootstrap = list("bootstrap");
+        if bootstrap.is_empty() || bootstrap.iter().any(|address| address.contains('/')) {
             return refuse("expected `bootstrap: HOST:PORT`, or several with commas");
         }
         let tls = match text("tls").map(|word| word.to_lowercase()).as_deref() {
@@ -44,12 +51,31 @@ impl SourceFile {
             _ => return refuse("a login needs both `user` and `password_file`"),
         };
         let (ca_file, cert_file, key_file) = (file("tls_ca"), file("tls_cert"), file("tls_key"));
-        let (tls, is_network_trusted) =
-            (tls.unwrap_or(ca_file.is_some() || cert_file.is_some()), tls == Some(false));
-        Ok(Self {
-            bootstrap,
-            access: ConnectionSecurity { tls, is_network_trusted, ca_file, cert_file, key_file, login },
-        })
+        let (pins, names) = (file("tls_pin"), list("tls_names"));
+        let is_implied = ca_file.is_some() || cert_file.is_some() || pins.is_some() || !names.is_empty();
+        let (tls, is_network_trusted) = (tls.unwrap_or(is_implied), tls == Some(false));
+        let access = ConnectionSecurity {
+            tls,
+            is_network_trusted,
+            ca_file,
+            cert_file,
+            key_file,
+            login,
+            verifier: None,
+        };
+        #[cfg(feature = "tls")]
+        if tls {
+            let verifier = crate::runtime::certificates::brokers::BrokerVerifier::new(
+                access.roots()?,
+                pins.as_deref(),
+                names,
+            )?;
+            return Ok(Self {
+                bootstrap,
+                access: ConnectionSecurity { verifier: Some(std::sync::Arc::new(verifier)), ..access },
+            });
+        }
+        Ok(Self { bootstrap, access })
     }
 }
 

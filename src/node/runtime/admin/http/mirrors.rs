@@ -45,6 +45,11 @@ async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipCh
             reports.map_err(|why| MembershipChangeError::refused(format!("node {node}: {why}")))?;
         }
     }
+    let image = page.local.image();
+    if matches!(order, Order::Promote { .. }) && image.nodes.keys().any(|node| image.lacks_sources(*node)) {
+        // Such a node starts its thread when it is asked, and it may have copies to seal.
+        page.mirror_reports(&image).await;
+    }
     let timeout = Duration::from_millis(timeout_ms).min(CONNECTION_TIME_MAX / 2);
     let progress = page.local.mirrors.carry_out(order, timeout).await;
     Ok(json!(progress.map_err(MembershipChangeError::refused)?).to_string())

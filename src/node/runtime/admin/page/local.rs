@@ -164,8 +164,13 @@ impl LocalQueryHandler {
             PageQuery::Queues => return Ok(seal(SCHEMA, &self.queues().await)),
             #[cfg(feature = "mirror")]
             PageQuery::Mirrors => return Ok(seal(SCHEMA, &self.mirrors.report().await)),
+            #[cfg(feature = "mirror")]
+            PageQuery::MirrorLeftovers => {
+                let reports = self.mirrors.report().await.into_iter().flatten();
+                return Ok(seal(SCHEMA, &Vec::from_iter(reports.map(|of| (of.mirror, of.leftovers)))));
+            }
             #[cfg(not(feature = "mirror"))]
-            PageQuery::Mirrors => {
+            PageQuery::Mirrors | PageQuery::MirrorLeftovers => {
                 return Ok(seal(SCHEMA, &Err::<(), _>("it was built without the feature `mirror`")));
             }
             PageQuery::Bucket => {
@@ -209,6 +214,7 @@ impl LocalQueryHandler {
             | PageQuery::Services
             | PageQuery::ServiceDetails
             | PageQuery::Mirrors
+            | PageQuery::MirrorLeftovers
             | PageQuery::Bucket
             | PageQuery::SetAside { .. }
             | PageQuery::SetAsideFiles(..)

@@ -64,6 +64,8 @@ pub enum PageQuery {
     Mirrors,
     /// Requests the node's [`SpaceFigures`].
     Space,
+    /// Requests the groups that each mirror would leave behind, as far as the node knows them.
+    MirrorLeftovers,
 }
 
 /// The longest of a shard's recent stalls.

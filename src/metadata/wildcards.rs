@@ -1,4 +1,4 @@
-//! Chooses topics and groups by patterns, in which only `*` is special.
+//! Chooses a mirror's topics and groups by patterns, in which only `*` is special.
 
 pub fn matches(pattern: &str, name: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == name };
