@@ -83,6 +83,8 @@ counts! {
     copies_failed,
     copies_restarted,
     copies_promoted,
+    copies_verified,
+    copies_made_again,
     handle_records_acked,
     handle_records_failed,
     handle_records_read,

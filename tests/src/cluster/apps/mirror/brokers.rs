@@ -2,7 +2,9 @@
 
 use highwater::kafka::errors::ErrorCode;
 use highwater::kafka::messages::cluster::*;
-use highwater::kafka::messages::fetch::{FetchRequest, FetchResponse, FetchableTopicResponse, PartitionData};
+use highwater::kafka::messages::fetch::{
+    AbortedTransaction, FetchRequest, FetchResponse, FetchableTopicResponse, PartitionData,
+};
 use highwater::kafka::messages::groups::*;
 use highwater::kafka::messages::metadata::*;
 use highwater::kafka::messages::offsets::*;
@@ -89,7 +91,8 @@ impl Broker<'_> {
                 .iter()
                 .find(|(_, known)| known.id == topic.topic_id)
                 .map_or("", |(name, _)| name);
-            let (name, said) = if self.source.is_old { (&*topic.topic, &*topic.topic) } else { (by_id, "") };
+            let is_by_name = topic.topic_id == Default::default();
+            let (name, said) = if is_by_name { (&*topic.topic, &*topic.topic) } else { (by_id, "") };
             let partitions = topic.partitions.iter().map(|asked| {
                 let is_within =
                     |log: &&SourceLog| (log.start.wire()..=log.end().wire()).contains(&asked.fetch_offset);
@@ -103,6 +106,15 @@ impl Broker<'_> {
                 let Ok(log) = log else { return data };
                 let batches = &log.batches
                     [log.batches.partition_point(|batch| offsets(batch).end.wire() <= asked.fetch_offset)..];
+                let end = if request.isolation_level == 1 { log.stable() } else { log.end() };
+                let batches = &batches[..batches.partition_point(|batch| offsets(batch).start < end)];
+                let aborted =
+                    log.aborted.iter().filter(|(marker, _)| marker.wire() >= asked.fetch_offset).map(
+                        |(_, of)| AbortedTransaction {
+                            producer_id: of.producer.0.cast_signed(),
+                            first_offset: of.first.wire(),
+                        },
+                    );
                 let whole = batches.first().filter(|_| sent == 0).map_or(0, |first| first.len());
                 let mut records = batches.concat();
                 records.truncate(
@@ -111,6 +123,8 @@ impl Broker<'_> {
                 sent += records.len() as i32;
                 PartitionData {
                     high_watermark: log.end().wire(),
+                    last_stable_offset: log.stable().wire(),
+                    aborted_transactions: Some(aborted.collect()),
                     log_start_offset: log.start.wire(),
                     records: Some(records.into()),
                     ..data
@@ -130,11 +144,10 @@ impl Broker<'_> {
             let partitions = partitions.iter().map(
                 |&ListOffsetsPartition { partition_index, current_leader_epoch, timestamp }| {
                     let log = self.led(name, partition_index, current_leader_epoch);
-                    let offset = log.map_or(-1, |log| {
-                        match log.open.values().min().filter(|_| request.isolation_level == 1) {
-                            _ if timestamp == -2 => log.start.wire(),
-                            open => open.map_or(log.end(), |first| log.start.max(*first)).wire(),
-                        }
+                    let offset = log.map_or(-1, |log| match request.isolation_level {
+                        _ if timestamp == -2 => log.start.wire(),
+                        1 => log.stable().wire(),
+                        _ => log.end().wire(),
                     });
                     ListOffsetsPartitionResponse {
                         partition_index,
@@ -174,8 +187,21 @@ impl Broker<'_> {
 
     pub fn list_groups(&self, _: &ListGroupsRequest) -> ListGroupsResponse {
         let own = self.source.groups.keys().filter(|group| group.len() as u64 % BROKERS == self.id);
-        let groups = own.map(|&group| ListedGroup { group_id: group.into(), ..Default::default() });
+        let state = if self.source.is_old { "" } else { "Empty" };
+        let groups = own.map(|&group| ListedGroup {
+            group_id: group.into(),
+            group_state: state.into(),
+            ..Default::default()
+        });
         ListGroupsResponse { groups: groups.collect(), ..Default::default() }
+    }
+
+    pub fn describe_groups(&self, request: &DescribeGroupsRequest) -> DescribeGroupsResponse {
+        let groups = request
+            .groups
+            .iter()
+            .map(|group| DescribedGroup { group_id: group.clone(), ..Default::default() });
+        DescribeGroupsResponse { groups: groups.collect(), ..Default::default() }
     }
 
     pub fn fetch_offsets(&self, request: &OffsetFetchRequest) -> OffsetFetchResponse {

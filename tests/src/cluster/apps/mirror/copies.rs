@@ -1,6 +1,6 @@
 //! Reads a copy as a consumer does, and compares it with what its source has written.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -54,6 +54,8 @@ impl CopiedLog {
             && self.batches.iter().all(|ours| {
                 match history.binary_search_by_key(&offsets(ours).start, |batch| offsets(batch).start) {
                     _ if is_compacted && header(ours).records == 0 => true,
+                    // It may stand for a marker that the source has removed.
+                    _ if is_compacted && outcome(ours) == Some(Outcome::Abort) => true,
                     Ok(at) if is_compacted => records(ours).all(|one| {
                         records(&history[at])
                             .nth(one.offset_delta as usize)
@@ -63,6 +65,13 @@ impl CopiedLog {
                     Err(_) => false,
                 }
             })
+    }
+
+    /// Returns a batch that the copy commits, and `history` does not.
+    pub fn wrongly_committed(&self, history: &[Bytes]) -> Option<Offset> {
+        let bases = |batches| committed(batches).into_iter().map(|batch| offsets(batch).start);
+        let right = BTreeSet::from_iter(bases(history));
+        bases(&self.batches).find(|base| !right.contains(base))
     }
 
     /// Returns a batch that a `read_committed` consumer takes although no copied marker commits it, or the reverse.
@@ -87,13 +96,35 @@ impl CopiedLog {
     }
 }
 
-/// Returns the keys that have a value at the end of these batches.
-pub fn table<'a>(
-    batches: impl IntoIterator<Item = &'a Bytes>,
-) -> BTreeMap<Option<&'a [u8]>, Option<&'a [u8]>> {
+fn outcome(batch: &[u8]) -> Option<Outcome> {
+    TxnMarker::parse(&header(batch), batch).map(|marker| marker.outcome)
+}
+
+/// Returns the batches with records that are in no transaction, or that a marker among these commits.
+pub fn committed(batches: &[Bytes]) -> Vec<&Bytes> {
+    let (mut outcomes, mut found) = (BTreeMap::new(), Vec::new());
+    for batch in batches.iter().rev().filter(|batch| header(batch).records > 0) {
+        let producer = header(batch).transactional().map(|producer| producer.id);
+        match outcome(batch) {
+            Some(outcome) => _ = outcomes.insert(producer, outcome),
+            None if producer.is_none() || outcomes.get(&producer) == Some(&Outcome::Commit) => {
+                found.push(batch)
+            }
+            None => {}
+        }
+    }
+    found.reverse();
+    found
+}
+
+/// Returns the keys that have a committed value at the end of these batches.
+pub fn table(batches: &[Bytes]) -> BTreeMap<Option<&[u8]>, Option<&[u8]>> {
     let mut table = BTreeMap::new();
     table.extend(
-        batches.into_iter().flat_map(|batch| records(batch)).map(|record| (record.key, record.value)),
+        committed(batches)
+            .into_iter()
+            .flat_map(|batch| records(batch))
+            .map(|record| (record.key, record.value)),
     );
     table.retain(|_, value| value.is_some());
     table

@@ -1,7 +1,9 @@
 //! Runs the real tasks of a mirror on the cluster's logs, against a model of its source, and promotes the copies.
 
 mod brokers;
+mod cleaner;
 mod copies;
+mod promotion;
 mod source;
 mod world;
 
@@ -10,10 +12,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::{join_all, join5};
-use highwater::metadata::groups::request::{Committed, FetchOffsets, GroupReply, GroupRequest};
+use futures_util::future::{join, join_all, join5};
+use highwater::metadata::groups::request::Committed;
+use highwater::metadata::image::FeatureLevel;
 use highwater::metadata::mirrors::{CopyState, MirrorSpec};
-use highwater::metadata::request::{Reply, Request};
 use highwater::metadata::slots::OFFSETS_TOPIC;
 use highwater_mirror::{NodeMirrors, Order, Progress, Result, Settings};
 use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter};
@@ -23,7 +25,7 @@ use tokio::sync::oneshot;
 
 use self::copies::{CopiedLog, table};
 pub use self::source::TOPICS;
-use self::source::{EVENTS, RISKY, SourceLog, SourceModel, TABLE};
+use self::source::{EVENTS, RISKY, SourceLog, SourceModel, TABLE, TOMBSTONE_MS};
 use self::world::MirrorWorld;
 use super::env::{MS, TaskEnv};
 use super::topics::{TopicWriter, append, delete_before};
@@ -31,8 +33,6 @@ use crate::checkers::batches::offsets;
 use crate::net::{index_of, node_id};
 
 const MIRROR: &str = "old";
-/// Longer than any run.
-const LONG_MS: i64 = 86_400_000;
 /// A group that reads at the source, one that has moved early, and one whose offset lies beyond the end.
 const GROUPS: [&str; 3] = ["stays", "moved", "beyond"];
 
@@ -70,10 +70,17 @@ impl MirrorLoad {
             .cloned()
             .ok_or("a node is down")?;
         self.env.tell(|| format!("an operator gives node {} the order {order:?}", node_id(node)));
-        self.env.spawn(Some(node), async move { _ = reply.send(mirrors.carry_out(order, 1500 * MS).await) });
+        self.env.spawn(Some(node), async move {
+            loop {
+                match mirrors.carry_out(order.clone(), 1500 * MS).await {
+                    Ok(Progress::Comparing { .. }) => {}
+                    outcome => return drop(reply.send(outcome)),
+                }
+            }
+        });
         match progress.await.map_err(|_| "a node has died")?? {
             Progress::Done(_) => Ok(()),
-            Progress::Waiting(why) => Err(format!("{why}: {}", self.reports())),
+            other => Err(format!("{other:?}: {}", self.reports())),
         }
     }
 
@@ -96,7 +103,11 @@ impl MirrorLoad {
         if env.image().offsets_topic().is_none() {
             env.create(OFFSETS_TOPIC, 2, &[]).await;
         }
-        (0..env.pick(&[0, 150])).for_each(|_| self.source.borrow_mut().step(env));
+        let is_cleaner_late = self.source.borrow().is_cleaner_late;
+        let backlog = if is_cleaner_late { 400 } else { env.pick(&[0, 150]) };
+        for left in (1..=backlog).rev() {
+            self.source.borrow_mut().step(env, env.pick(&TOPICS), 50 * left);
+        }
         let (all, bytes_per_second) = (|| vec!["*".to_owned()], env.chance(200).then_some(30_000));
         let spec = MirrorSpec {
             name: MIRROR.into(),
@@ -109,27 +120,139 @@ impl MirrorLoad {
         for topic in TOPICS {
             env.eventually(async || env.image().topic(topic).map(drop).ok_or_else(|| self.reports())).await;
         }
+        if is_cleaner_late {
+            self.sync_table().await;
+        }
     }
 
     pub async fn run(&self) {
         let env = &self.env;
         let early = TOPICS.map(async |topic| {
+            if topic == TABLE && env.chance(300) {
+                self.fall_behind().await;
+            }
             env.sleep(env.pace(2)).await;
             if env.strikes(500) {
                 self.promote(topic).await;
             }
         });
-        join5(self.write(), self.go_away(), self.intrude(), self.watch(), join_all(early)).await;
+        join5(
+            self.write(),
+            self.go_away(),
+            self.intrude(),
+            join(self.watch(), self.audit_early()),
+            join_all(early),
+        )
+        .await;
+        self.sync_table().await;
+        // Without faults, no other doubt makes up for one that is missed.
+        if self.source.borrow().is_tuned && self.state(TABLE) == CopyState::Copying {
+            self.source.borrow_mut().tombstone_ms = TOMBSTONE_MS[0];
+            self.fall_behind().await;
+            self.sync_table().await;
+        }
+        self.source.borrow_mut().cleans = false;
         for topic in TOPICS {
             env.eventually(async || self.check_level(topic).await).await;
+            if self.has_failed(topic)
+                && env.image().supported_level() >= FeatureLevel::RECOPIES
+                && env.chance(500)
+            {
+                self.recopy(topic).await;
+            }
+            if self.state(topic) == CopyState::Copying {
+                env.eventually(
+                    async || if self.has_failed(topic) { Ok(()) } else { self.verify(topic).await },
+                )
+                .await;
+                env.counts().copies_verified += 1;
+            }
         }
+    }
+
+    async fn sync_table(&self) {
+        let env = &self.env;
+        // An open transaction would keep the last comparison from its end.
+        self.source.borrow_mut().topic(TABLE).logs[0].end_transactions(env, env.wall_ms());
+        let sync = Order::Sync { mirror: MIRROR.into(), topics: vec![TABLE.into()] };
+        let is_copying = || self.state(TABLE) == CopyState::Copying;
+        env.eventually(async || if is_copying() { self.order(sync.clone()).await } else { Ok(()) }).await;
+        if is_copying() {
+            self.check_table().await;
+        }
+    }
+
+    async fn verify(&self, topic: &str) -> Result<()> {
+        self.order(Order::Verify {
+            mirror: MIRROR.into(),
+            topics: vec![topic.into()],
+            run: self.env.executor.number(),
+        })
+        .await
+    }
+
+    /// A difference that is none makes a topic fail without a cause.
+    async fn audit_early(&self) {
+        while self.env.strikes(700) {
+            self.env.sleep(self.env.pace(4)).await;
+            _ = self.verify(self.env.pick(&TOPICS)).await;
+        }
+    }
+
+    async fn recopy(&self, topic: &str) {
+        let (env, mut accepts_loss) = (&self.env, false);
+        let id = env.partitions(topic)[0];
+        let copy = env.eventually(async || self.read(topic, id, false).await).await;
+        let has_more = !self.with_log(topic, id, |log| copy.is_of(&log.written, topic == TABLE));
+        env.eventually(async || {
+            if self.state(topic) == CopyState::Copying {
+                return Ok(());
+            }
+            let outcome = self
+                .order(Order::Recopy { mirror: MIRROR.into(), topics: vec![topic.into()], accepts_loss })
+                .await;
+            accepts_loss |=
+                topic == RISKY && outcome.as_ref().is_err_and(|why| why.contains("--accept-loss"));
+            outcome
+        })
+        .await;
+        env.check(accepts_loss || !has_more, "recopy", || {
+            format!("{topic} has lost the only copy of records")
+        });
+        env.eventually(async || self.check_level(topic).await).await;
+        env.check(!self.has_failed(topic), "recopy", || {
+            format!("{topic} fails again, though its source is still")
+        });
+        env.counts().copies_made_again += 1;
     }
 
     async fn write(&self) {
         while self.env.is_loading() {
-            self.source.borrow_mut().step(&self.env);
+            self.source.borrow_mut().step(&self.env, self.env.pick(&TOPICS), 0);
             self.env.sleep(self.env.pace(400)).await;
         }
+    }
+
+    /// The compacted copy stands still amid a transaction, for about as long as tombstones and markers last.
+    async fn fall_behind(&self) {
+        let env = &self.env;
+        env.rest(500..1500).await;
+        let (end, id) = (self.source.borrow_mut().begin_transaction(env), env.partitions(TABLE)[0]);
+        env.within(1000 * MS, async {
+            while !env.high_watermark(id).await.is_ok_and(|copied| copied >= end) {
+                env.sleep(20 * MS).await;
+            }
+        })
+        .await;
+        self.source.borrow_mut().is_stalled = true;
+        for turn in 0..60 {
+            self.source.borrow_mut().step(env, TABLE, 0);
+            if turn == 30 {
+                self.source.borrow_mut().raise_retention();
+            }
+            env.rest(20..40).await;
+        }
+        self.source.borrow_mut().is_stalled = false;
     }
 
     async fn go_away(&self) {
@@ -209,19 +332,12 @@ impl MirrorLoad {
     /// Returns a group's checked offset, or -1.
     async fn offset(&self, group: &str) -> Result<i64> {
         let (env, is_local) = (&self.env, self.has_moved.get() && group == GROUPS[1]);
-        let request = Request::Group(GroupRequest::FetchOffsets(FetchOffsets {
-            group: group.into(),
-            ..Default::default()
-        }));
         let slot = || env.image().slot_of_group(group).map(|slot| slot.epoch);
-        let (before, reply) = (slot(), env.request(self.coordinator(group)?, request).await);
-        let Some(Reply::Group(GroupReply::FetchOffsets(Ok(topics)))) = reply.filter(|_| slot() == before)
-        else {
-            return Err(format!("the offset of {group} cannot be fetched"));
-        };
-        let Some(found) = topics.first().and_then(|(_, partitions)| partitions[0].1.clone()) else {
-            return Ok(-1);
-        };
+        let (before, found) = (slot(), world::fetch_offset(env, self.coordinator(group)?, group).await?);
+        if slot() != before {
+            return Err(format!("the coordinator of {group} has changed"));
+        }
+        let Some(found) = found else { return Ok(-1) };
         let (end, is_copied) =
             (env.high_watermark(env.partitions(EVENTS)[0]).await?, found.metadata == brokers::METADATA);
         let holds = found.offset <= end.wire()
@@ -263,7 +379,9 @@ impl MirrorLoad {
             return false;
         };
         let has_cause = !source.topics[topic].logs[0].lost.is_empty()
-            || (topic == TABLE && source.tombstone_ms < LONG_MS && why.contains("delete.retention.ms"));
+            || (topic == TABLE
+                && (source.topics[topic].logs[0].cleaner.has_dropped
+                    || why.contains("may have removed the marker")));
         self.env.check(has_cause, "causes", || format!("{topic} has failed: {why}"));
         self.env.counts().copies_failed += 1;
         true
@@ -291,10 +409,22 @@ impl MirrorLoad {
         Ok(())
     }
 
+    /// Checks the compacted copy after a command has called it equal. One read may be unlucky.
+    async fn check_table(&self) {
+        let (env, mut is_equal) = (&self.env, false);
+        let id = env.partitions(TABLE)[0];
+        for _ in 0..3 {
+            let copy = env.eventually(async || self.read(TABLE, id, false).await).await;
+            is_equal = is_equal || self.check_content(TABLE, id, &copy).is_ok();
+        }
+        env.check(is_equal, "equal table", || "the copy has other keys or values than the source".into());
+    }
+
     /// This may fail for a moment: a tombstone can go while the copy is read, and a lost history takes time to notice.
     fn check_content(&self, topic: &str, id: PartitionId, copy: &CopiedLog) -> Result<()> {
         self.with_log(topic, id, |log| {
-            let written = log.written.iter().filter(|batch| offsets(batch).end <= copy.range.end);
+            let written =
+                &log.written[..log.written.partition_point(|batch| offsets(batch).end <= copy.range.end)];
             match topic {
                 TABLE if table(&copy.batches) != table(written) => {
                     Err("the copy has other keys or values than the source".into())
@@ -305,98 +435,5 @@ impl MirrorLoad {
                 _ => Ok(()),
             }
         })
-    }
-
-    /// Promotes a topic, by plan or as after the source's loss, and checks what clients find then.
-    async fn promote(&self, topic: &str) {
-        let (env, mut accepts_loss) = (&self.env, self.env.chance(300));
-        let producer =
-            env.eventually(async || match env.request(env.any_node(), Request::NewProducerId).await {
-                Some(Reply::NewProducerId(Ok((id, _)))) => Ok(id),
-                other => Err(format!("there is no producer id: {other:?}")),
-            });
-        let producer = producer.await;
-        let ends = {
-            let mut source = self.source.borrow_mut();
-            let theirs = source.topic(topic);
-            theirs.is_still = !accepts_loss;
-            // Kafka hands out ids from 0 on, as the metadata does.
-            theirs.logs[0].append(&self.batch(Some(ProducerId(producer.0 % (1 << 40)))));
-            Vec::from_iter(theirs.logs.iter().map(SourceLog::end))
-        };
-        let offset = (topic == EVENTS).then(|| self.consume());
-        env.eventually(async || {
-            accepts_loss |= self.has_failed(topic);
-            let outcome = self
-                .order(Order::Promote { mirror: MIRROR.into(), topics: vec![topic.into()], accepts_loss })
-                .await;
-            let is_promoted = !matches!(self.state(topic), CopyState::Copying | CopyState::Failed(_));
-            for log in self.source.borrow_mut().topic(topic).logs.iter_mut().filter(|_| !accepts_loss) {
-                let is_cut = is_promoted && !log.open.is_empty() && log.start < log.end();
-                env.check(!is_cut, "promotion", || format!("{topic} is promoted amid a transaction"));
-                log.open.clone().into_keys().for_each(|id| log.end_transaction(env, id));
-            }
-            outcome
-        })
-        .await;
-
-        let ids = env.partitions(topic);
-        for &id in &ids {
-            let copy = env.eventually(async || self.read(topic, id, true).await).await;
-            env.check(copy.misjudged().is_none(), "promotion", || {
-                format!("{topic}: the transaction at {:?} ends otherwise", copy.misjudged())
-            });
-            if !accepts_loss {
-                let is_whole = ids.len() == ends.len() && copy.range.end >= ends[id.index.0 as usize];
-                env.check(is_whole, "promotion", || {
-                    format!("{topic}/{} has {:?}, and the source had {ends:?}", id.index, copy.range)
-                });
-                env.eventually(async || self.check_content(topic, id, &self.read(topic, id, false).await?))
-                    .await;
-            }
-        }
-        if let Some(offset) = offset.filter(|_| !accepts_loss) {
-            let found = env.eventually(async || self.offset(GROUPS[0]).await).await;
-            env.check(found == offset, "promotion", || {
-                format!("a group goes on at {found}, and was at {offset}")
-            });
-        }
-        let (batch, end) = (self.batch(Some(producer)), env.image().mirrors.partition(ids[0]).end);
-        let written = env.eventually(async || match env.ask_leader(ids[0], append(batch.clone())).await {
-            Answer::Appended(Ok(at)) => Ok(at.base_offset),
-            other => Err(format!("the promoted {topic} answers {other:?}")),
-        });
-        env.check(Some(written.await) >= end, "promotion", || {
-            format!("a new batch of {topic} counts as a repeat of a copied one")
-        });
-        env.counts().copies_promoted += 1;
-    }
-
-    pub async fn audit(&self) {
-        let env = &self.env;
-        for topic in TOPICS {
-            let first = env.partitions(topic)[0];
-            if env.image().mirrors.is_read_only(first.topic) {
-                self.promote(topic).await;
-            }
-            env.counts().copies_restarted +=
-                u64::from(env.image().mirrors.partition(first).floor > Offset::ZERO);
-        }
-        self.source.borrow_mut().topic(EVENTS).logs[0].append(&self.batch(None));
-        let is_stranded = || matches!(self.state(EVENTS), CopyState::Stranded(_));
-        env.eventually(async || {
-            is_stranded()
-                .then_some(())
-                .ok_or_else(|| format!("a forgotten producer is not noticed: {}", self.reports()))
-        })
-        .await;
-        let delete = async || self.order(Order::Delete { mirror: MIRROR.into() }).await;
-        env.eventually(async || if env.image().mirrors.specs.is_empty() { Ok(()) } else { delete().await })
-            .await;
-        for topic in TOPICS {
-            for id in env.partitions(topic) {
-                env.eventually(async || self.read(topic, id, true).await).await;
-            }
-        }
     }
 }

@@ -3,23 +3,25 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
-use highwater_shards::batch::{
-    Attributes, BatchProducer, BatchWriter, RebuiltBatch, put_patched, put_rebuilt,
-};
+use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter, put_patched};
 use highwater_shards::ids::{LeaderEpoch, Offset, Producer, ProducerEpoch, ProducerId, Sequence, TopicId};
-use highwater_shards::transaction::Outcome;
 use highwater_shards::transaction::marker::TxnMarker;
+use highwater_shards::transaction::{Aborted, Outcome};
 
-use crate::checkers::batches::{header, offsets, records};
+use super::cleaner::{Cleaner, CleanerRules};
+use crate::checkers::batches::{header, offsets};
 use crate::cluster::apps::env::TaskEnv;
 
 /// It has transactions and the groups' offsets, grows, and is trimmed.
 pub const EVENTS: &str = "m.events";
+/// It has transactions too, and is compacted.
 pub const TABLE: &str = "m.table";
 /// It may lose its tail, or be made again.
 pub const RISKY: &str = "m.risky";
 pub const TOPICS: [&str; 3] = [EVENTS, TABLE, RISKY];
 pub const BROKERS: u64 = 2;
+/// The last one is longer than any run.
+pub const TOMBSTONE_MS: [i64; 3] = [400, 1500, 86_400_000];
 
 #[derive(Default)]
 pub struct SourceLog {
@@ -34,6 +36,9 @@ pub struct SourceLog {
     pub lost: Vec<Vec<Bytes>>,
     /// Where the open transactions begin.
     pub open: BTreeMap<ProducerId, Offset>,
+    /// By the offset of their marker.
+    pub aborted: BTreeMap<Offset, Aborted>,
+    pub cleaner: Cleaner,
 }
 
 impl SourceLog {
@@ -65,12 +70,18 @@ impl SourceLog {
         self.epochs.push(self.end());
     }
 
-    fn write(&mut self, env: &TaskEnv, transaction: Option<ProducerId>) {
+    fn write(&mut self, env: &TaskEnv, transaction: Option<ProducerId>, now_ms: i64) {
         let mut batch = BatchWriter::default();
         for _ in 0..=env.below(3) {
             let value = env.executor.number().to_be_bytes().repeat(1 + env.below(20) as usize);
-            batch.push(env.wall_ms(), Some(&[env.below(24) as u8]), env.chance(750).then_some(&value), &[]);
+            // Keys go out of use, so that no later record hides one that should be deleted.
+            let key = (self.end().0 / 8 + env.below(8)) as u8;
+            batch.push(now_ms, Some(&[key]), env.chance(750).then_some(&value), &[]);
         }
+        self.append_in(batch, transaction);
+    }
+
+    fn append_in(&mut self, batch: BatchWriter, transaction: Option<ProducerId>) {
         let base = self.end();
         transaction.inspect(|id| _ = self.open.entry(*id).or_insert(base));
         let producer = transaction.map(|id| BatchProducer {
@@ -84,13 +95,21 @@ impl SourceLog {
         );
     }
 
-    pub fn end_transaction(&mut self, env: &TaskEnv, id: ProducerId) {
+    fn delete_old_key(&mut self, env: &TaskEnv, now_ms: i64) {
+        let mut batch = BatchWriter::default();
+        batch.push(now_ms, Some(&[env.below(1 + self.end().0 / 8) as u8]), None, &[]);
+        self.append(&batch.finish(Attributes::default(), None));
+    }
+
+    fn end_transaction(&mut self, env: &TaskEnv, id: ProducerId, now_ms: i64) {
         let marker = TxnMarker {
             outcome: env.pick(&[Outcome::Abort, Outcome::Commit]),
             coordinator_epoch: LeaderEpoch(7),
         };
-        self.open.remove(&id);
-        self.append(&marker.batch(Producer { id, epoch: ProducerEpoch(0) }, env.wall_ms()));
+        if let Some(first) = self.open.remove(&id).filter(|_| marker.outcome == Outcome::Abort) {
+            self.aborted.insert(self.end(), Aborted { first, producer: id });
+        }
+        self.append(&marker.batch(Producer { id, epoch: ProducerEpoch(0) }, now_ms));
     }
 
     fn trim(&mut self, before: Offset) {
@@ -98,30 +117,21 @@ impl SourceLog {
         self.batches.retain(|batch| offsets(batch).end > before);
     }
 
-    /// Leaves the last batch alone, as Kafka does its active segment.
-    fn compact(&mut self, tombstones_before_ms: i64) {
-        let mut newest = BTreeMap::new();
-        for (at, batch) in self.batches.iter().enumerate() {
-            newest.extend(records(batch).map(|record| (record.key, (at, record.offset_delta))));
-        }
-        let thinned = self.batches.iter().enumerate().filter_map(|(at, batch)| {
-            let (old, is_last) = (header(batch), at + 1 == self.batches.len());
-            let kept = Vec::from_iter(records(batch).filter_map(|record| {
-                let is_live = record.value.is_some() || old.max_timestamp_ms >= tombstones_before_ms;
-                (is_last || (is_live && newest[&record.key] == (at, record.offset_delta)))
-                    .then_some(record.bytes)
-            }));
-            let (attributes, base_timestamp_ms, max_timestamp_ms) =
-                (old.attributes, old.base_timestamp_ms, old.max_timestamp_ms);
-            let (mut new, records, body) = (Vec::new(), kept.len() as u32, &kept.concat());
-            put_rebuilt(
-                &mut new,
-                batch,
-                RebuiltBatch { attributes, base_timestamp_ms, max_timestamp_ms, records, body },
-            );
-            (records > 0).then(|| new.into())
-        });
-        self.batches = thinned.collect();
+    pub fn stable(&self) -> Offset {
+        self.open.values().min().map_or(self.end(), |first| self.start.max(*first))
+    }
+
+    fn compact(&mut self, rules: CleanerRules) {
+        let stable = self.stable();
+        self.cleaner.clean(&mut self.batches, stable, rules);
+        let has_marker = |at: &Offset| {
+            self.batches.iter().any(|batch| offsets(batch).start == *at && header(batch).records > 0)
+        };
+        self.aborted.retain(|marker, _| has_marker(marker));
+    }
+
+    pub fn end_transactions(&mut self, env: &TaskEnv, now_ms: i64) {
+        self.open.clone().into_keys().for_each(|id| self.end_transaction(env, id, now_ms));
     }
 
     fn lose(&mut self, batches: usize) {
@@ -138,6 +148,8 @@ pub struct SourceTopic {
     pub logs: Vec<SourceLog>,
     /// Whether its producers have stopped.
     pub is_still: bool,
+    /// Whether it has deleted records that a copy with earlier ones never got.
+    pub has_gap: bool,
 }
 
 pub struct SourceModel {
@@ -145,26 +157,38 @@ pub struct SourceModel {
     /// The offsets of groups in the first partition of [`EVENTS`].
     pub groups: BTreeMap<&'static str, i64>,
     pub tombstone_ms: i64,
-    /// Whether it has neither topic ids nor OffsetFetch for several groups.
+    /// Whether it has neither topic ids, delete horizons, states of groups, nor OffsetFetch for several groups.
     pub is_old: bool,
     pub is_away: bool,
+    /// Whether it answers all but fetches.
+    pub is_stalled: bool,
+    /// Whether the cleaner runs.
+    pub cleans: bool,
+    /// Whether the cleaner starts only when the copy has begun, and so finds old tombstones.
+    pub is_cleaner_late: bool,
     loses: bool,
+    /// Whether an operator changes `tombstone_ms` now and then.
+    pub is_tuned: bool,
 }
 
 impl SourceModel {
     pub fn new(env: &TaskEnv) -> Self {
-        let is_old = env.chance(250);
+        let is_old = env.chance(350);
         let topic = |name| {
             let id = TopicId(if is_old { 0 } else { env.executor.number().into() });
-            (name, SourceTopic { id, logs: vec![SourceLog::new(env)], is_still: false })
+            (name, SourceTopic { id, logs: vec![SourceLog::new(env)], is_still: false, has_gap: false })
         };
         Self {
             topics: TOPICS.map(topic).into(),
             groups: BTreeMap::new(),
-            tombstone_ms: env.pick(&[400, 1500, super::LONG_MS]),
+            tombstone_ms: if is_old && env.chance(600) { TOMBSTONE_MS[1] } else { env.pick(&TOMBSTONE_MS) },
             is_old,
             is_away: false,
+            is_stalled: false,
+            cleans: true,
+            is_cleaner_late: is_old && env.chance(700),
             loses: env.chance(600),
+            is_tuned: env.chance(if is_old { 200 } else { 600 }),
         }
     }
 
@@ -172,11 +196,35 @@ impl SourceModel {
         self.topics.get_mut(name).expect("it is one of the topics")
     }
 
-    /// Lets one thing happen to one partition.
-    pub fn step(&mut self, env: &TaskEnv) {
-        let (name, oldest_ms, loses, has_ids) =
-            (env.pick(&TOPICS), env.wall_ms() - self.tombstone_ms, self.loses, !self.is_old);
-        let SourceTopic { id, logs, is_still } = self.topic(name);
+    /// Writes a record of a transaction whose key nothing replaces, and returns the end.
+    pub fn begin_transaction(&mut self, env: &TaskEnv) -> Offset {
+        let (log, mut batch) = (&mut self.topic(TABLE).logs[0], BatchWriter::default());
+        batch.push(env.wall_ms(), Some(b"once"), Some(b""), &[]);
+        log.append_in(batch, Some(ProducerId(1 << 30)));
+        log.end()
+    }
+
+    /// The operator does what the manual advises for a copy that is behind.
+    pub fn raise_retention(&mut self) {
+        if self.is_tuned {
+            self.tombstone_ms = TOMBSTONE_MS[2];
+        }
+    }
+
+    pub fn clean(&mut self, env: &TaskEnv, now_ms: i64) {
+        let rules = CleanerRules { now_ms, tombstone_ms: self.tombstone_ms, has_horizons: !self.is_old };
+        for _ in 0..env.pick(&[1, 2, 2]) * u8::from(self.cleans && !self.is_cleaner_late) {
+            self.topic(TABLE).logs[0].compact(rules);
+        }
+    }
+
+    /// Lets one thing happen to one partition of the topic `name`, `ago_ms` before now.
+    pub fn step(&mut self, env: &TaskEnv, name: &str, ago_ms: i64) {
+        if self.is_tuned && !self.is_stalled && env.chance(15) {
+            self.tombstone_ms = env.pick(&TOMBSTONE_MS);
+        }
+        let (now_ms, loses, has_ids) = (env.wall_ms() - ago_ms, self.loses, !self.is_old);
+        let SourceTopic { id, logs, is_still, .. } = self.topic(name);
         let (count, producer) = (logs.len(), ProducerId((1 << 30) + env.below(3)));
         let log = &mut logs[env.below(count as u64) as usize];
         match (name, env.below(100)) {
@@ -184,9 +232,12 @@ impl SourceModel {
             _ if *is_still => {}
             (EVENTS, 3..6) => log.trim(Offset(log.end().0.saturating_sub(env.pick(&[0, 1, 5, 30])))),
             (EVENTS, 6) if count < 3 => logs.push(SourceLog::new(env)),
-            (EVENTS, 7..30) => log.end_transaction(env, producer),
-            (EVENTS, 30..70) => log.write(env, Some(producer)),
-            (TABLE, 3..25) => log.compact(oldest_ms),
+            (EVENTS, 7..30) => log.end_transaction(env, producer, now_ms),
+            (EVENTS, 30..70) => log.write(env, Some(producer), now_ms),
+            (TABLE, 3..25) => self.clean(env, now_ms),
+            (TABLE, 25..40) => log.end_transactions(env, now_ms),
+            (TABLE, 40..70) => log.write(env, Some(producer), now_ms),
+            (TABLE, 70..85) => log.delete_old_key(env, now_ms),
             (RISKY, 3..5) if loses => {
                 if has_ids && env.chance(400) {
                     log.lose(usize::MAX);
@@ -196,9 +247,9 @@ impl SourceModel {
                     log.elect(env);
                 }
                 // It often grows past the copy's end before anybody looks.
-                (0..env.pick(&[0, 12])).for_each(|_| log.write(env, None));
+                (0..env.pick(&[0, 12])).for_each(|_| log.write(env, None, now_ms));
             }
-            _ => log.write(env, None),
+            _ => log.write(env, None, now_ms),
         }
     }
 }

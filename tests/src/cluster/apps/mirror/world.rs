@@ -9,25 +9,32 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use highwater::kafka::api::{ApiKey, Call};
-use highwater::kafka::messages::fetch::{FetchRequest, FetchResponse};
+use highwater::kafka::messages::fetch::{
+    AbortedTransaction, FetchRequest, FetchResponse, FetchableTopicResponse, PartitionData,
+};
 use highwater::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse,
+    OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
 };
 use highwater::kafka::messages::offsets::{
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse,
 };
-use highwater::metadata::groups::request::{Caller, CommitOffsets, Committed, GroupReply, GroupRequest};
+use highwater::metadata::groups::request::{
+    Caller, CommitOffsets, Committed, FetchOffsets, GroupReply, GroupRequest,
+};
 use highwater::metadata::image::Image;
+use highwater::metadata::mirrors::{CopyNote, MirrorChange};
 use highwater::metadata::request::{MirrorRequest, Reply, Request};
 use highwater_mirror::{Peer, Result, World};
 use highwater_shards::batch::HEADER_BYTES;
-use highwater_shards::ids::{LeaderEpoch, PartitionId};
+use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId};
 use highwater_shards::mail::{Answer, Locate, Op};
 use highwater_shards::time::Instant;
 
 use super::brokers::Broker;
-use super::source::{EVENTS, SourceModel};
+use super::source::{EVENTS, SourceModel, TABLE};
 use crate::cluster::apps::env::{MS, TaskEnv};
+use crate::cluster::apps::topics::read;
 use crate::net::{index_of, node_id};
 
 pub struct MirrorWorld {
@@ -53,6 +60,17 @@ pub async fn commit(env: &TaskEnv, node: usize, group: &str, offset: Committed) 
     }
 }
 
+/// Returns a group's offset in the first partition of [`EVENTS`].
+pub async fn fetch_offset(env: &TaskEnv, node: usize, group: &str) -> Result<Option<Committed>> {
+    let request = GroupRequest::FetchOffsets(FetchOffsets { group: group.into(), ..Default::default() });
+    match env.request(node, Request::Group(request)).await {
+        Some(Reply::Group(GroupReply::FetchOffsets(Ok(topics)))) => {
+            Ok(topics.first().and_then(|(_, partitions)| partitions[0].1.clone()))
+        }
+        _ => Err(format!("the offset of {group} cannot be fetched")),
+    }
+}
+
 impl MirrorWorld {
     async fn travel(&self) -> Result<()> {
         self.env.rest(1..if self.env.strikes(15) { 700 } else { 4 }).await;
@@ -66,6 +84,9 @@ impl MirrorWorld {
     async fn ask_source(&self, id: u64, api: ApiKey, request: &dyn Any) -> Result<Box<dyn Any>> {
         self.travel().await?;
         let answer: Box<dyn Any> = if api == ApiKey::Fetch {
+            if self.source.borrow().is_stalled {
+                return Err("the source serves no fetches".into());
+            }
             Box::new(self.fetch(id, typed(request)).await)
         } else {
             let broker = Broker { source: &self.source.borrow(), id };
@@ -75,6 +96,7 @@ impl MirrorWorld {
                 ApiKey::ListOffsets => Box::new(broker.list_offsets(typed(request))),
                 ApiKey::OffsetForLeaderEpoch => Box::new(broker.epoch_ends(typed(request))),
                 ApiKey::ListGroups => Box::new(broker.list_groups(typed(request))),
+                ApiKey::DescribeGroups => Box::new(broker.describe_groups(typed(request))),
                 ApiKey::OffsetFetch => Box::new(broker.fetch_offsets(typed(request))),
                 other => panic!("a mirror only reads its source, and has sent it {other:?}"),
             }
@@ -98,10 +120,44 @@ impl MirrorWorld {
                 }
             }
             if is_due {
+                let has_begun = answer.responses.iter().any(|of| &*of.topic == TABLE);
+                let starts = has_begun && std::mem::take(&mut self.source.borrow_mut().is_cleaner_late);
+                if starts || self.env.chance(50) {
+                    self.source.borrow_mut().clean(&self.env, self.env.wall_ms());
+                }
                 return answer;
             }
             self.env.rest(5..50).await;
         }
+    }
+
+    async fn fetch_copy(&self, node: usize, request: &FetchRequest) -> Result<FetchResponse> {
+        let (topic, asked) = (&request.topics[0].topic, &request.topics[0].partitions[0]);
+        let mut op = read(Offset(asked.fetch_offset.cast_unsigned()), request.max_bytes.cast_unsigned());
+        if let Op::Read { current_epoch, .. } = &mut op {
+            *current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
+        }
+        let op = if request.isolation_level == 1 { Op::Committed(Box::new(op)) } else { op };
+        let id = self.env.partitions(topic)[asked.partition as usize];
+        let answer = self.env.send(Some(self.node), (node, id), op).await;
+        let Answer::Read(Ok(out)) = answer else {
+            return Err(format!("a read of {topic} is answered with {answer:?}"));
+        };
+        let aborted = out.aborted.iter().map(|of| AbortedTransaction {
+            producer_id: of.producer.0.cast_signed(),
+            first_offset: of.first.wire(),
+        });
+        let partitions = vec![PartitionData {
+            high_watermark: out.high_watermark.wire(),
+            last_stable_offset: out.first_unstable.unwrap_or(out.high_watermark).wire(),
+            aborted_transactions: Some(aborted.collect()),
+            records: Some(out.records.concat().into()),
+            ..Default::default()
+        }];
+        Ok(FetchResponse {
+            responses: vec![FetchableTopicResponse { partitions, ..Default::default() }],
+            ..Default::default()
+        })
     }
 
     async fn ask_node(&self, node: usize, request: &dyn Any) -> Result<Box<dyn Any>> {
@@ -115,12 +171,23 @@ impl MirrorWorld {
             commit(env, node, group_id, Committed { offset, leader_epoch, metadata }).await?;
             return Ok(Box::new(OffsetCommitResponse::default()));
         }
-        // Only the words of a command depend on this answer.
-        if request.is::<OffsetFetchRequest>() {
-            return Ok(Box::new(OffsetFetchResponse::default()));
+        if let Some(OffsetFetchRequest { groups, .. }) = request.downcast_ref() {
+            let mut answer = OffsetFetchResponse::default();
+            for group_id in groups.iter().map(|group| group.group_id.clone()) {
+                let committed_offset =
+                    fetch_offset(env, node, &group_id).await?.map_or(-1, |found| found.offset);
+                let partitions =
+                    vec![OffsetFetchResponsePartitions { committed_offset, ..Default::default() }];
+                let topics = vec![OffsetFetchResponseTopics { name: EVENTS.into(), partitions }];
+                answer.groups.push(OffsetFetchResponseGroup { group_id, topics, error_code: 0 });
+            }
+            return Ok(Box::new(answer));
         }
-        let mut answer = ListOffsetsResponse::default();
-        for topic in &typed::<ListOffsetsRequest>(request).topics {
+        if let Some(request) = request.downcast_ref() {
+            return Ok(Box::new(self.fetch_copy(node, request).await?));
+        }
+        let (mut answer, request) = (ListOffsetsResponse::default(), typed::<ListOffsetsRequest>(request));
+        for topic in &request.topics {
             let mut partitions = Vec::new();
             for asked in &topic.partitions {
                 let at = if asked.timestamp == -2 { Locate::Earliest } else { Locate::Latest };
@@ -128,6 +195,7 @@ impl MirrorWorld {
                     Op::Locate { current_epoch: LeaderEpoch::from_wire(asked.current_leader_epoch), at },
                     asked.partition_index,
                 );
+                let op = if request.isolation_level == 1 { Op::Committed(Box::new(op)) } else { op };
                 let id = env.partitions(&topic.name)[partition_index as usize];
                 if let Answer::Located(Ok(Some(found))) = env.send(Some(self.node), (node, id), op).await {
                     partitions.push(ListOffsetsPartitionResponse {
@@ -187,7 +255,15 @@ impl World for MirrorWorld {
             topic.config.push(("min.insync.replicas".into(), Some("2".into())));
         }
         self.env.tell(|| format!("the mirror of node {} asks for {request:?}", node_id(self.node)));
-        self.env.request(self.node, request).await
+        let image = self.env.image();
+        let has_gap = matches!(&request, Request::Mirror(request)
+            if matches!(**request, MirrorRequest::Change(MirrorChange::Note(id, _, CopyNote::Floor(floor)))
+                if floor > image.mirrors.partition(id).floor && image.mirrors.partition(id).source_epoch.is_some()));
+        let reply = self.env.request(self.node, request).await;
+        // No other topic is trimmed.
+        self.source.borrow_mut().topic(EVENTS).has_gap |=
+            has_gap && matches!(reply, Some(Reply::Store(Ok(()))));
+        reply
     }
 
     async fn run(&self, partition: PartitionId, op: Op) -> Answer {
