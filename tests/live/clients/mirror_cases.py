@@ -64,6 +64,7 @@ def kills(source):
             target.start(1, 2, 3)
         target.mirror("promote", "--topics", "*")
         target.settle()
+        target.mirror("verify")
         for topic in LOADED:
             target.check_equal(topic, topic == "compacted")
 

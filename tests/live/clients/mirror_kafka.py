@@ -44,8 +44,6 @@ controller.listener.names=CONTROLLER
 controller.quorum.fetch.timeout.ms=6000
 controller.quorum.election.timeout.ms=3000
 initial.broker.registration.timeout.ms=600000
-default.replication.factor=3
-min.insync.replicas=2
 auto.create.topics.enable=false
 offsets.topic.num.partitions=3
 transaction.state.log.num.partitions=3
@@ -58,18 +56,18 @@ num.network.threads=1
 """
 
 
-def fetch_jars():
-    pom = HERE / "mirror/pom.xml"
-    if not ((JARS / pom.name).exists() and filecmp.cmp(pom, JARS / pom.name)):
-        shutil.rmtree(JARS, ignore_errors=True)
+def fetch_jars(name="pom.xml", jars=JARS):
+    pom = HERE / "mirror" / name
+    if not ((jars / pom.name).exists() and filecmp.cmp(pom, jars / pom.name)):
+        shutil.rmtree(jars, ignore_errors=True)
         goal = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
-        subprocess.run(["mvn", "--quiet", "--batch-mode", "-f", pom, f"-DoutputDirectory={JARS}", goal], check=True)
-        shutil.copy(pom, JARS)
+        subprocess.run(["mvn", "--quiet", "--batch-mode", "-f", pom, f"-DoutputDirectory={jars}", goal], check=True)
+        shutil.copy(pom, jars)
 
 
-def java(home, *words):
+def java(home, *words, jars=JARS):
     flags = ["-Xmx384m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"]
-    return ["java", *flags, f"-Djava.io.tmpdir={home}", "-cp", f"{JARS}/*", *words]
+    return ["java", *flags, f"-Djava.io.tmpdir={home}", "-cp", f"{jars}/*", *words]
 
 
 class Broker(Server):
@@ -79,6 +77,8 @@ class Broker(Server):
         own = [f"node.id={number}", f"log.dirs={home}/node-{number}"]
         own += [f"listeners=PLAINTEXT://{self.host}:{self.client},CONTROLLER://{peers[number - 1]}"]
         own += ["controller.quorum.voters=" + ",".join(f"{n}@{peer}" for n, peer in enumerate(peers, 1))]
+        own += [f"{of}.replication.factor={len(peers)}" for of in ("default", "offsets.topic", "transaction.state.log")]
+        own += [f"{key}={min(2, len(peers))}" for key in ("min.insync.replicas", "transaction.state.log.min.isr")]
         file.write_text(SETTINGS + "\n".join(own))
         tool = java(home, "kafka.tools.StorageTool", "format", "--cluster-id", "mirrormirrormirrormirA", "--config", file)
         subprocess.run(tool, stdout=self.log, check=True)
@@ -86,11 +86,11 @@ class Broker(Server):
 
 
 class Kafka(Fleet):
-    """Three brokers, with those methods of a fleet that need no admin port."""
+    """Brokers, with those methods of a fleet that need no admin port."""
 
-    def __init__(self, binary, home):
-        self.binary, self.home, peers = binary, home, free_addresses(3)
-        self.nodes = {n: Broker(home, n, peers) for n in (1, 2, 3)}
+    def __init__(self, binary, home, count):
+        self.binary, self.home, peers = binary, home, free_addresses(count)
+        self.nodes = {n: Broker(home, n, peers) for n in range(1, count + 1)}
         self.down, self.paused, self.may_end = set(self.nodes), set(), set()
         self.servers = ",".join(f"{node.host}:{node.client}" for node in self.nodes.values())
         self.client = {"bootstrap.servers": self.servers, "log_level": 0, "reconnect.backoff.max.ms": 500}
@@ -102,7 +102,7 @@ class Kafka(Fleet):
         def is_whole():
             known = self.admin.list_topics(timeout=5)
             partitions = [each for topic in known.topics.values() for each in topic.partitions.values()]
-            return len(known.brokers) == 3 and all(len(each.isrs) == len(each.replicas) for each in partitions)
+            return len(known.brokers) == len(self.nodes) and all(len(each.isrs) == len(each.replicas) for each in partitions)
 
         self.until("Kafka's replicas to be in sync", is_whole)
 
@@ -225,6 +225,7 @@ def move(kafka, target, applications, members):
         applications.stop(kafka, "streams")
         target.await_progress()
     target.mirror("promote", "--topics", "*")
+    target.mirror("verify")
     topics = [topic for topic in kafka.admin.list_topics(timeout=kafka.patience_s).topics if not topic.startswith("__")]
     for topic in topics:
         target.check_equal(topic, topic.endswith(("compacted", "changelog")))
@@ -244,8 +245,9 @@ def move(kafka, target, applications, members):
     ok("Kafka Streams has counted each record once")
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def main(description, count, procedure):
+    """Runs `procedure` with `count` brokers and as many nodes."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("--patience", type=float, default=600, help="seconds after which a wait fails")
     parser.add_argument("--keep", action="store_true", help="keep the data and logs of a failure")
@@ -256,10 +258,10 @@ def main():
     home = pathlib.Path(tempfile.mkdtemp(prefix="mirror-", dir=os.path.dirname(options.binary)))
     applications = Applications(home)
     try:
-        kafka = Kafka(options.binary, home)
+        kafka = Kafka(options.binary, home, count)
         kafka.settle()
-        with Target(kafka, 3) as target, contextlib.ExitStack() as members:
-            move(kafka, target, applications, members)
+        with Target(kafka, count) as target, contextlib.ExitStack() as members:
+            procedure(kafka, target, applications, members)
         has_failed = False
     except Exception as why:  # noqa: BLE001 - the exit below would hide it
         traceback.print_exc()
@@ -276,4 +278,4 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    main(__doc__, 3, move)

@@ -92,7 +92,9 @@ final class Applications {
                         consumer.commitSync();
                     }
                 }
-                kept.values().forEach(position -> position.leaderEpoch().orElseThrow());
+                if (!isMember) {
+                    kept.values().forEach(position -> position.leaderEpoch().orElseThrow());
+                }
             }
         });
         thread.start();
