@@ -17,9 +17,10 @@ use highwater_shards::mail::copy::{CopyOp, CopyPhase, CopyStep};
 use highwater_shards::mail::{Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
 
-use crate::audit::{self, AuditState};
 use crate::batches::{self, Appends, Batch};
+use crate::doubt::AuditState;
 use crate::history::{self, Fingerprint};
+use crate::markers::{self, OpenTransactions};
 use crate::offsets::Place;
 use crate::source::Source;
 use crate::status::TopicFigures;
@@ -57,7 +58,7 @@ pub struct FollowerState {
     last: Option<Fingerprint>,
     /// That batch when it was last read, and its last offset.
     last_read: Option<(Offset, Option<Fingerprint>)>,
-    pub source_start: Offset,
+    source_start: Offset,
     source_end: Option<Offset>,
     pub audit: AuditState,
     /// Whether the log, or a batch on its way there, may have an open transaction.
@@ -214,11 +215,37 @@ impl<W: World> Follower<W> {
         Ok(())
     }
 
-    pub async fn note(&self, note: CopyNote) -> Result<()> {
+    async fn note(&self, note: CopyNote) -> Result<()> {
         self.node.propose(MirrorChange::Note(self.id, self.epoch, note)).await
     }
 
-    pub(crate) fn refusal(&self, error: PartitionError) -> Trouble {
+    /// Stores the audit, and a leader epoch of the source.
+    pub async fn note_audit(&self, source_epoch: Option<LeaderEpoch>) -> Result<()> {
+        let noting = Rc::clone(&self.state.borrow().audit.noting);
+        let mut is_unsettled = noting.lock().await;
+        if *is_unsettled {
+            // The late note would undo those that follow it. A new leader epoch refuses it.
+            self.note(CopyNote::Floor(Offset::ZERO)).await?;
+            return Err("the partition begins a new leader epoch".into());
+        }
+        let audit = self.state.borrow().audit.current;
+        let outcome = self.note(CopyNote::Progress { source_epoch, audit: audit.into() }).await;
+        *is_unsettled = outcome.is_err();
+        let state = &mut self.state.borrow_mut().audit;
+        state.is_noted = outcome.is_ok() && state.current == audit;
+        outcome
+    }
+
+    async fn lost_transactions(&self, place: &Place, batches: &[Batch]) -> Result<OpenTransactions, Trouble> {
+        let Answer::Producers(producers) = self.node.world.run(self.id, Op::DescribeProducers).await else {
+            unreachable!("it was asked for")
+        };
+        let producers = producers.map_err(|error| self.refusal(error))?;
+        let offsets = (self.state.borrow().source_start, self.state.borrow().next);
+        Ok(markers::lost_transactions(&self.node, producers, place, offsets, batches).await?)
+    }
+
+    fn refusal(&self, error: PartitionError) -> Trouble {
         let (topic, index, node) = (&self.topic, self.id.index, self.node.settings.node);
         match error {
             PartitionError::BatchTooLarge => Trouble::Lasting(format!(
@@ -326,7 +353,7 @@ impl<W: World> Follower<W> {
             while is_current() && this.state.borrow().uncommitted_bytes > records.len() {
                 this.node.world.sleep(ROOM_POLL).await;
             }
-            let open = audit::lost_transactions(&this.node, &this, &place, &batches).await;
+            let open = this.lost_transactions(&place, &batches).await;
             this.release(records.len());
             if !is_current() {
                 return Ok(());
@@ -373,7 +400,7 @@ impl<W: World> Follower<W> {
             return Ok(());
         }
         self.spawn(attempt, async move {
-            let noted = audit::note(&this, highest_epoch).await;
+            let noted = this.note_audit(highest_epoch).await;
             if noted.is_ok() && this.state.borrow().attempt == attempt {
                 this.state.borrow_mut().stage = Stage::Fetching;
                 this.append(attempt, runs);
@@ -391,7 +418,7 @@ impl<W: World> Follower<W> {
         let has_begun = noted.audit != StoredAudit::default() || noted.source_epoch.is_some();
         if has_begun {
             self.state.borrow_mut().audit.current.has_gap = true;
-            audit::note(self, None).await?;
+            self.note_audit(None).await?;
             tracing::warn!(
                 target: LOG,
                 "mirror {}: {}/{} has a gap: the source has deleted the offsets from {next} to {floor} before they were copied",

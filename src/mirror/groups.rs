@@ -3,7 +3,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use highwater_kafka::errors::ErrorCode;
@@ -12,13 +11,12 @@ use highwater_kafka::messages::groups::{
     OffsetCommitRequestTopic, OffsetFetchRequest, OffsetFetchRequestGroup,
 };
 use highwater_metadata::mirrors::MirrorSpec;
-use highwater_metadata::request::Request;
-use highwater_metadata::slots::{OFFSETS_TOPIC, new_internal_topic};
 use highwater_metadata::topic_config::shorten;
 use highwater_metadata::wildcards::{is_chosen, matches};
-use highwater_shards::ids::{NodeId, Offset};
+use highwater_shards::ids::NodeId;
 
 use crate::codes::check;
+use crate::destination::{End, Ends, coordinator};
 use crate::history::is_same_topic;
 use crate::leftovers::{Concern, Leftover};
 use crate::offsets::{Bound, Place, bounds, indexes};
@@ -57,15 +55,6 @@ pub struct CopiedGroups {
     /// Those that have come further here. They have moved, or rehearsed.
     pub ahead: BTreeSet<String>,
 }
-
-/// Where the copied records of a partition end. Offsets are lowered to it.
-pub struct End {
-    pub offset: Offset,
-    /// Otherwise it is promoted, and takes no offsets any more.
-    pub is_copying: bool,
-}
-
-pub type Ends<'a> = BTreeMap<(&'a str, i32), End>;
 
 /// How many groups a round is done with, and how many there are, once it has listed them.
 pub type GroupsDone = Cell<Option<(usize, usize)>>;
@@ -162,17 +151,6 @@ async fn list(world: &impl World, broker: &Peer, patterns: &[String]) -> Result<
         .groups
         .retain(|group| is_chosen(patterns, &group.group_id) && i16::try_from(group.group_id.len()).is_ok());
     Ok(answer.groups)
-}
-
-/// Returns the group's coordinator in this cluster.
-pub async fn coordinator(world: &impl World, group: &str) -> Result<NodeId> {
-    let image = world.image();
-    if image.offsets_topic().is_none() {
-        let (topics, timeout) = (vec![new_internal_topic(OFFSETS_TOPIC, &image)], Duration::from_secs(10));
-        world.request(Request::CreateTopics { topics, validate_only: false, timeout }).await;
-    }
-    let slot = world.image().slot_of_group(group);
-    Ok(slot.and_then(|slot| slot.coordinator).ok_or("it has no coordinator in this cluster")?)
 }
 
 fn not_copied(group: &str) -> impl Fn(String) -> String {

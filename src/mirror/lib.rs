@@ -6,7 +6,7 @@
 //! | who | does | file |
 //! |---|---|---|
 //! | a partition's leader | compares the two histories, fetches, and appends | `history.rs`, `fetcher.rs`, `follower.rs` |
-//! | a partition's leader | compares the records if the source has compacted some first | `audit.rs`, `compare.rs` |
+//! | a partition's leader | compares the records if the source has compacted some first | `doubt.rs`, `markers.rs`, `audit.rs` |
 //! | the controller | follows the source's topics, settings and groups | `topics.rs`, `groups.rs`, `shares.rs` |
 //! | the node that an operator asks | creates, verifies and promotes | `commands.rs`, `verify.rs`, `switch.rs` |
 
@@ -18,11 +18,14 @@ mod batches;
 mod codes;
 mod commands;
 mod compare;
+mod destination;
+mod doubt;
 mod fetcher;
 mod follower;
 mod groups;
 mod history;
 pub mod leftovers;
+mod markers;
 mod members;
 mod mirror;
 mod offsets;

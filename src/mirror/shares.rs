@@ -8,7 +8,7 @@ use highwater_kafka::messages::shares::{
 };
 
 use crate::codes::check;
-use crate::groups::{Ends, coordinator};
+use crate::destination::{Ends, coordinator};
 use crate::leftovers::{Concern, Leftover};
 use crate::members::may_have_members;
 use crate::{Peer, Result, World};
