@@ -2,9 +2,10 @@
 //! topic has records in the same files.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt as _;
 use std::slice::from_ref;
 
 use kafka_protocol::messages::DeleteTopicsRequest;
@@ -118,13 +119,18 @@ impl Writer {
             }
             Some(())
         });
-        let live = self.orders.iter().map(|(_, len)| *len as u64).sum::<u64>();
         for home in homes {
-            wait_for("few dead bytes, and a reserve", || {
+            wait_for("few dead bytes", || {
                 let metric = |name: &str| total(from_ref(home), name);
-                let is_at_rest = metric("disk_dead_bytes") <= live / 4 && metric("disk_below_floor") == 0;
-                (is_at_rest && home.data.join("reserve.evacuation").exists()).then_some(())
+                // The metric lags behind a deletion, so it counts only once it agrees with the files.
+                let (dead, live) = (metric("disk_dead_bytes"), metric("segment_bytes"));
+                (dead <= live / 4 && segment_file_bytes(home)?.abs_diff(live + dead) <= live / 50)
+                    .then_some(())
             });
+            wait_for("room above the floor", || {
+                (total(from_ref(home), "disk_below_floor") == 0).then_some(())
+            });
+            wait_for("a reserve", || home.data.join("reserve.evacuation").exists().then_some(()));
         }
         let records = wait_for("the records", || self.leader("orders", 0).try_read_all("orders", 0, 0).ok());
         for (number, &(offset, len)) in self.orders.iter().enumerate() {
@@ -133,6 +139,21 @@ impl Writer {
             assert!(record.offset == offset && record.value.as_deref() == Some(&value[..]), "order {number}");
         }
     }
+}
+
+/// Returns the size of all files of segments, or `None` if one went meanwhile.
+fn segment_file_bytes(home: &Home) -> Option<u64> {
+    let mut by_inode = BTreeMap::new();
+    for folder in fs::read_dir(home.data.join("partitions")).ok()? {
+        for file in fs::read_dir(folder.ok()?.path()).ok()? {
+            let path = file.ok()?.path();
+            if path.extension().is_some_and(|extension| extension == "log") {
+                let file = fs::metadata(path).ok()?;
+                by_inode.insert(file.ino(), file.len());
+            }
+        }
+    }
+    Some(by_inode.values().sum())
 }
 
 fn free_mib(home: &Home) -> u64 {

@@ -43,7 +43,7 @@ pub(super) struct Evacuator {
     files: Map<u32, AdoptedFile>,
     /// The sum of their dead bytes.
     dead_bytes: u64,
-    /// The further dead bytes in the parts that the journal's names stand for. They are reported, but no copy frees them.
+    /// The further dead bytes in the parts that the journal's names stand for. No copy frees them, but they count.
     journal_dead_bytes: u64,
     round: Option<Box<EvacuationRound>>,
     /// When the round goes on, or when the last one has ended.
@@ -209,9 +209,13 @@ impl Evacuator {
         due.filter(|_| core.is_serving())
     }
 
+    fn all_dead_bytes(&self) -> u64 {
+        self.dead_bytes + self.journal_dead_bytes
+    }
+
     /// Whether the shard has too many dead bytes, or needs all that it can get.
     fn has_cause(&self, core: &StorageCore) -> bool {
-        core.space.is_tight() || self.dead_bytes > core.counts.segment_bytes / LIVE_PER_DEAD
+        core.space.is_tight() || self.all_dead_bytes() > core.counts.segment_bytes / LIVE_PER_DEAD
     }
 
     /// Returns a segment that is to be written anew now. One that cannot be is found again by a later survey.
@@ -322,7 +326,7 @@ impl Evacuator {
         self.dead_bytes = self.files.values().map(AdoptedFile::dead_bytes).sum();
         let in_journal = generations_in_journal(core).filter_map(|generation| self.files.get(&generation));
         self.journal_dead_bytes = in_journal.map(AdoptedFile::journal_dead_bytes).sum();
-        core.space.set_dead_bytes(self.dead_bytes + self.journal_dead_bytes);
+        core.space.set_dead_bytes(self.all_dead_bytes());
         let largest_bytes = self.files.values().map(|file| file.file_bytes).max().unwrap_or(0);
         core.space.set_largest_file(core.config.journal.shard, largest_bytes);
         let is_ready = |file: &AdoptedFile| {
@@ -396,7 +400,7 @@ impl Evacuator {
         round.unfreed_bytes = 0;
         core.space.end_evacuation();
         core.space.measure_soon();
-        core.space.set_dead_bytes(self.dead_bytes + self.journal_dead_bytes);
+        core.space.set_dead_bytes(self.all_dead_bytes());
     }
 
     fn end_round(&mut self, core: &StorageCore) {

@@ -343,6 +343,27 @@ fn dead_bytes_are_reported_in_full_for_a_file_that_the_journal_still_has() {
 }
 
 #[test]
+fn dead_bytes_of_a_file_that_the_journal_still_has_count_toward_the_quarter() {
+    let batch = BatchBuilder::new().record(1, None, Some(&[7; 1100])).build();
+    // With about 330 batches, the other dead bytes alone are just below the quarter.
+    for batches in (300..360).step_by(12) {
+        let mut node = Node::new(9, true);
+        node.rig.disk.counts_journal_links = true;
+        node.fill(10, 14 * FILE_BYTES as u64);
+        (4..10).for_each(|index| node.rig.drop_log(index));
+        for i in 0..batches {
+            node.rig.append_batch(i % 4, &batch, Urgency::Sync).unwrap();
+            if i % 30 == 0 {
+                node.settle();
+            }
+        }
+        node.idle(50);
+        let (dead, live) = (node.rig.space.unwrap().dead_bytes(), node.rig.storage.stats().segment_bytes);
+        assert!(dead > 0 && dead <= live / 4, "{dead} dead bytes beside {live}, after {batches} batches");
+    }
+}
+
+#[test]
 fn an_idle_shard_with_an_ample_disk_sets_no_timer() {
     let mut node = Node::new(6, true);
     node.rig.append(0, 100, Urgency::Sync).unwrap();
