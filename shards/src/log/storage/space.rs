@@ -110,7 +110,8 @@ impl DiskSpace {
 
     /// Whether a shard could free space if the reserve were removed.
     pub fn wants_reserve(&self) -> bool {
-        self.0.wants_reserve.load(Relaxed)
+        // A shard may ask just while the reserve is released.
+        self.0.wants_reserve.load(Relaxed) && !self.0.lacks_reserve.load(Relaxed)
     }
 
     /// Says whether the reserve exists. Call this before removing it, so that other work leaves its room alone.
@@ -173,7 +174,7 @@ impl SharedSpace {
     }
 
     pub fn want_reserve(&self) {
-        self.wants_reserve.store(!self.lacks_reserve.load(Relaxed), Relaxed);
+        self.wants_reserve.store(true, Relaxed);
     }
 }
 
@@ -189,6 +190,16 @@ mod tests {
             DiskSpace::new(shards, file * MIB, Some(disk * MIB), None).floor_bytes() / MIB
         };
         assert_eq!([floor(3, 64, 100_000), floor(3, 64, 10_000_000), floor(1, 4, 64)], [260, 260, 8]);
+    }
+
+    #[test]
+    fn a_late_request_does_not_keep_the_reserve_from_being_made_again() {
+        let space = DiskSpace::new(1, 8 * MIB, None, None);
+        space.set_reserve_held(false);
+        space.0.want_reserve();
+        assert!(!space.wants_reserve());
+        space.set_reserve_held(true);
+        assert!(!space.wants_reserve());
     }
 
     #[test]

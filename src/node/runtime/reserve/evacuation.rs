@@ -149,7 +149,7 @@ impl EvacuationFile {
             return Ok(());
         }
         let (file, bytes) = (File::create(&self.path)?, self.space.reserve_bytes());
-        let may_go_on = || !self.is_stopping.load(Ordering::Relaxed) && !self.space.wants_reserve();
+        let may_go_on = || !self.is_stopping.load(Ordering::Relaxed);
         let is_whole = match preallocate(&file, bytes) {
             Ok(false) if may_write => write_noise(file, bytes, may_go_on),
             result => result,
