@@ -138,17 +138,29 @@ pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure
     let mut nodes = TextTable::figures(&[
         "NODE", "LOGS", "DEAD", "JOURNALS", "METADATA", "RESERVE", "OTHER", "FREE", "DISK",
     ]);
-    let mut node_values = Vec::new();
+    let (mut node_values, mut notes) = (Vec::new(), String::new());
     for node in items(&overview["nodes"]) {
         let (id, logs, figures) = (&node["id"], total(node, "size_bytes"), &node["figures"]);
         let (free, disk) = (&figures["disk_free_bytes"], &figures["disk_bytes"]);
         let [journals, metadata] =
             ["journal_bytes", "metadata_bytes"].map(|key| &files["nodes"][id.to_string()][key]);
-        let [dead, reserve] = ["dead_bytes", "reserve_bytes"].map(|key| &space["nodes"][id.to_string()][key]);
-        let known: Option<u64> = [&logs, journals, metadata, free].into_iter().map(Value::as_u64).sum();
-        // For a node that does not report them, these stay part of OTHER.
-        let known = known.map(|sum| sum + dead.as_u64().unwrap_or(0) + reserve.as_u64().unwrap_or(0));
-        let other = Value::from(disk.as_u64().zip(known).map(|(disk, known)| disk.saturating_sub(known)));
+        let [dead, reserve, unmoved, used, disks] =
+            ["dead_bytes", "reserve_bytes", "unmoved_bytes", "used_bytes", "disks"]
+                .map(|key| &space["nodes"][id.to_string()][key]);
+        // A node of an older release reports none of these.
+        let used = used.as_u64().or_else(|| Some(disk.as_u64()?.saturating_sub(free.as_u64()?)));
+        let [dead_bytes, reserve_bytes, unmoved_bytes] =
+            [dead, reserve, unmoved].map(|figure| figure.as_u64().unwrap_or(0));
+        let known: Option<u64> = [&logs, journals, metadata].into_iter().map(Value::as_u64).sum();
+        // LOGS and JOURNALS both have the records that are not in segments yet.
+        let known = known.map(|sum| (sum + dead_bytes + reserve_bytes).saturating_sub(unmoved_bytes));
+        let other = Value::from(used.zip(known).map(|(used, known)| used.saturating_sub(known)));
+        if disks.as_u64() > Some(1) {
+            notes += &format!(
+                "node {} has two disks: FREE and DISK are those of the fuller one, and the rest adds up both\n",
+                cell(id)
+            );
+        }
         nodes.row([
             cell(id),
             bytes(&logs),
@@ -177,6 +189,7 @@ pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure
     text +=
         "DEAD is deleted records in files that other partitions still use; RESERVE is kept for a full disk\n";
     text += "`storage.journal_bytes_max` limits JOURNALS; OTHER is the rest of what is used on the volume\n";
+    text += &notes;
     for node in items(&overview["nodes"]).iter().filter(|node| node["figures"].is_null()) {
         text += &format!("node {} did not answer, so its replicas are not counted\n", cell(&node["id"]));
     }

@@ -224,6 +224,32 @@ fn deleting_a_topic_frees_a_disk_that_another_program_has_filled() {
 }
 
 #[test]
+fn cluster_disk_accounts_for_both_disks_of_a_node() {
+    let (home, second_home) = (Home::new("two-disks").small_journal(), Home::new("second-disk"));
+    let disks = small_disk(&home, 256 << 20).zip(small_disk(&second_home, 128 << 20));
+    let Some((first, second)) = disks else { return };
+    let home = home.set("cores.shard_count", "1").data_in(&first.folder);
+    fs::create_dir_all(&home.data).unwrap();
+    fs::create_dir(second.folder.join("partitions")).unwrap();
+    std::os::unix::fs::symlink(second.folder.join("partitions"), home.data.join("partitions")).unwrap();
+    for disk in [&first, &second] {
+        fs::write(disk.folder.join("foreign"), vec![1; 20 << 20]).unwrap();
+    }
+    let node = home.start();
+    let mut writer = Writer::new(from_ref(&home), [1], 1);
+    wait_for("20 MB of records", || writer.fill(|writer| writer.orders.len() >= 50).ok());
+    let admin = home.admin.to_string();
+    wait_for("the two foreign files as OTHER", || {
+        let said = highwater(&["cluster", "disk", "--json", "--admin", &admin]).1;
+        let figures: serde_json::Value = serde_json::from_str(&said).ok()?;
+        (38..=42).contains(&(figures["nodes"][0]["other_bytes"].as_u64()? >> 20)).then_some(())
+    });
+    assert!(highwater(&["cluster", "disk", "--admin", &admin]).1.contains("has two disks"));
+    assert!(node.stop().success());
+    [first, second].iter().for_each(SmallDisk::unmount);
+}
+
+#[test]
 fn three_nodes_at_their_floors_free_their_disks_and_get_in_sync_again() {
     let mut fleet = Fleet::new("floors", 3);
     let disks: Option<Vec<SmallDisk>> = fleet.homes.iter().map(|home| small_disk(home, 256 << 20)).collect();

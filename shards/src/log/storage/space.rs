@@ -103,6 +103,11 @@ impl DiskSpace {
         self.0.dead_bytes.load(Relaxed)
     }
 
+    /// Returns about how many bytes of records only the journals hold.
+    pub fn unmoved_bytes(&self) -> u64 {
+        self.0.unmoved_bytes.load(Relaxed)
+    }
+
     /// Returns the size that the reserve should have. It can change while the node runs.
     pub fn reserve_bytes(&self) -> u64 {
         self.0.reserve_bytes()

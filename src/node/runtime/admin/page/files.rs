@@ -1,7 +1,8 @@
 //! Measures the disk space that each node takes beside its logs.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use highwater_shards::log::storage::space::DiskSpace;
 use serde_json::json;
@@ -30,12 +31,17 @@ impl AdminPage {
 /// Compares the free space of the data directory `root` with the floor, as the shards do. It blocks.
 pub(super) fn measure_space(root: &Path, space: &DiskSpace) -> SpaceFigures {
     let folders = [root.to_owned(), root.join(PARTITIONS)];
-    let free_bytes = folders.iter().filter_map(|folder| data_dir::space(folder)).map(|(_, free)| free).min();
+    let disk_of = |folder: &PathBuf| Some((std::fs::metadata(folder).ok()?.dev(), data_dir::space(folder)?));
+    let disks = BTreeMap::from_iter(folders.iter().filter_map(disk_of));
+    let free_bytes = disks.values().map(|&(_, free)| free).min();
     let for_starts = reserve::NAMES.iter().map(|name| root.join(name));
     let for_evacuation = folders.iter().map(|folder| folder.join(EVACUATION_RESERVE));
     SpaceFigures {
         dead_bytes: space.dead_bytes(),
         reserve_bytes: for_starts.chain(for_evacuation).map(|file| allocated(&file)).sum(),
+        unmoved_bytes: space.unmoved_bytes(),
+        disks: disks.len() as u8,
+        used_bytes: disks.values().map(|&(bytes, free)| bytes.saturating_sub(free)).sum(),
         floor_bytes: space.floor_bytes(),
         is_below_floor: free_bytes.is_some_and(|free| space.is_below_floor(free)),
     }

@@ -113,6 +113,11 @@ pub struct SpaceFigures {
     pub dead_bytes: u64,
     /// The bytes that the reserve files take now.
     pub reserve_bytes: u64,
+    /// The bytes of the logs that only the journals hold.
+    pub unmoved_bytes: u64,
+    /// The number of file systems that the data directory lies on, and what is used of them together.
+    pub disks: u8,
+    pub used_bytes: u64,
     pub floor_bytes: u64,
     pub is_below_floor: bool,
 }
