@@ -31,6 +31,7 @@ use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::{NewTopic, Refusal, Reply};
 use highwater_metadata::slots::{is_internal, new_internal_topic};
 use highwater_metadata::topic_name;
+use highwater_metadata::wildcards::matches;
 
 /// Answers ApiVersions, and notes in `lists_stopped` what the client's software needs.
 pub(super) fn api_versions(
@@ -115,10 +116,24 @@ pub(super) fn start(
 fn missing(request: &MetadataRequest, image: &Image) -> Vec<String> {
     let names = request.topics.iter().flatten().filter(|t| t.topic_id == TopicId::default());
     let names: BTreeSet<&str> = names.filter_map(|t| t.name.as_deref()).collect_tree();
-    let is_wanted = |name: &str| image.mirrors.specs.iter().any(|spec| spec.wants(name));
-    let creatable =
-        |name: &&str| image.topic(name).is_none() && topic_name::check(name).is_ok() && !is_wanted(name);
-    names.into_iter().filter(creatable).map(str::to_owned).collect()
+    let creatable = |name: &&str| image.topic(name).is_none() && topic_name::check(name).is_ok();
+    let mut missing: Vec<String> = names.into_iter().filter(creatable).map(str::to_owned).collect();
+    for spec in &image.mirrors.specs {
+        for pattern in &spec.topics {
+            let is_wanted = |name: &String| matches(pattern, name) && spec.wants(name);
+            if missing.iter().any(is_wanted) && !has_moved(image, &spec.name, pattern) {
+                missing.retain(|name| !is_wanted(name));
+            }
+        }
+    }
+    missing
+}
+
+/// Whether a mirror has copies that match `pattern`, and has promoted them all. New topics then begin in this cluster.
+fn has_moved(image: &Image, mirror: &str, pattern: &str) -> bool {
+    let copies = image.mirrors.copies_of(mirror).filter_map(|(id, _)| image.topic_by_id(*id));
+    let mut matching = copies.filter(|topic| matches(pattern, &topic.name)).peekable();
+    matching.peek().is_some() && matching.all(|topic| !image.mirrors.is_read_only(topic.id))
 }
 
 pub(super) fn on_reply(

@@ -118,8 +118,7 @@ impl<W: World> Follower<W> {
         (epoch, phase): (LeaderEpoch, CopyPhase),
         is_compacted: bool,
     ) -> Rc<Self> {
-        let stored = node.world.image().mirrors.partition(id).audit;
-        let audit = AuditState::new(stored.read(is_compacted), stored != StoredAudit::default());
+        let audit = AuditState::new(node.world.image().mirrors.partition(id), is_compacted);
         let state =
             FollowerState { behind_since_ms: node.world.wall_ms(), audit, ..Default::default() }.into();
         Rc::new(Self {

@@ -21,7 +21,7 @@ use crate::codes::check;
 use crate::history::is_same_topic;
 use crate::offsets::{Bound, bounds, indexes};
 use crate::source::{Layout, SourceTopic};
-use crate::{LOG, Node, Result, World};
+use crate::{LOG, Node, Result, World, doubt};
 
 const TOPICS_AT_ONCE: usize = 200;
 const RESOURCE_TOPIC: i8 = 2;
@@ -58,7 +58,7 @@ pub fn is_compacted(topic: &Topic, image: &Image) -> bool {
 pub fn doubts<'a>(topic: &'a Topic, image: &'a Image) -> impl Iterator<Item = (PartitionIndex, Offset)> + 'a {
     let is_compacted = is_compacted(topic, image);
     indexes(topic.partitions.len()).filter_map(move |index| {
-        Some((index, image.mirrors.partition(topic.partition_id(index)).audit.read(is_compacted).doubt?))
+        Some((index, doubt::stored(image.mirrors.partition(topic.partition_id(index)), is_compacted).doubt?))
     })
 }
 

@@ -18,7 +18,7 @@ use crate::leftovers::count;
 use crate::mirror::Mirror;
 use crate::offsets::{Bound, Place, bounds, indexes};
 use crate::reader::Fetches;
-use crate::status::REMEDY;
+use crate::status::{REMEDY, state_name};
 use crate::topics::is_compacted;
 use crate::{Node, Progress, Result, TICK, World};
 
@@ -136,11 +136,22 @@ impl Verification {
         }
         let name = &mirror.source.name;
         if differences.is_empty() {
-            return Ok(format!(
+            let mut words = format!(
                 "mirror {name} has compared {} of {} as far as both sides are stable, and found no difference",
                 count(partitions.len(), "partition"),
                 count(topics.len(), "topic")
-            ));
+            );
+            // Such a copy equals its source only up to where one of the two ends.
+            let image = world.image();
+            let unequal =
+                topics.iter().filter_map(|topic| match &image.mirrors.topics.get(&topic.id)?.state {
+                    state @ (CopyState::Failed(why) | CopyState::Stranded(why)) => {
+                        Some(format!("; but topic '{}' is `{}`: {why}", topic.name, state_name(state)))
+                    }
+                    _ => None,
+                });
+            words.extend(unequal.take(DIFFERENCES_MAX));
+            return Ok(words);
         }
         differences.truncate(DIFFERENCES_MAX);
         let remedy = if has_failed { format!(". Such a copy has failed. {REMEDY}") } else { String::new() };

@@ -5,7 +5,7 @@
   marker          it drops an abort marker, and the producer commits again
   verify/*        `mirror verify` finds each kind of difference, and none in topics that were compacted at different times
   recopy          a failed copy is made again under a group that has moved
-  auto_creation   a client does not take the name of a topic that is to be copied
+  auto_creation   a client does not take the name of a topic that is to be copied, until the topics have moved
   skipped, gap, live_group, share_group
                   the commands name what would be left behind, and `promote` fails for it
   transactions    `sync` ends beside a group that is always in a transaction
@@ -156,13 +156,23 @@ def recopy(fleet):
 
 
 def auto_creation(fleet):
-    with Target(ScriptedSource(fleet)) as target:
-        target.mirror("create", "--topics", "later.*")
-        client = target.producer({"allow.auto.create.topics": True})
-        for topic in ("later.orders", "other"):
+    def check(reserved, free):
+        for topic in reserved:
             target.until("metadata", lambda topic=topic: client.list_topics(topic, timeout=5))
-        target.partitions("other")
-        assert "later.orders" not in target.command("topic", "list")
+        target.until(f"a client to create {free}", lambda: client.list_topics(free, timeout=5).topics[free].partitions)
+        listed = target.command("topic", "list")
+        assert not any(topic in listed for topic in reserved), listed
+
+    source = ScriptedSource(fleet)
+    source.logs.update({"moved.a": Log([]), "moved.b": Log([])})
+    with Target(source) as target:
+        target.mirror("create", "--topics", "later.*,moved.*")
+        client = target.producer({"allow.auto.create.topics": True})
+        target.await_state("copying", *source.logs)
+        target.mirror("promote", "--topics", "moved.a")
+        check(("later.orders", "moved.new"), "other")
+        target.mirror("promote", "--topics", "moved.b")
+        check(("later.orders",), "moved.new")
 
 
 def skipped(fleet):
@@ -178,7 +188,7 @@ def gap(fleet):
     with copying(fleet, t=Log(plain(0, 1)), trimmed=Log(plain(50), start=50)) as (source, target):
         source.change("t", batches=plain(802), start=802)
         await_end(target, "t", 803)
-        assert "from 2 to 802" in (target.home / "node-1.log").read_text(), "the log tells of no gap"
+        target.until("the gap in the log", lambda: "from 2 to 802" in (target.home / "node-1.log").read_text())
         target.kill(1)
         target.start(1)
         assert "trimmed" not in target.mirror("sync"), "a source that was trimmed before the copy began is no gap"
@@ -285,6 +295,7 @@ def huge_batch(fleet):
         source.change("huge", batches=source.logs["huge"].batches + plain(1), huge_at=1)
         source.change("other", batches=source.logs["other"].batches + plain(1))
         await_failure(target, "huge", "huge/0 has a batch that is too large")
+        assert "but topic 'huge' is `failed`" in (said := target.mirror("verify")), said
         target.mirror("promote", "--topics", "other")
 
 
@@ -352,27 +363,41 @@ def certificates(fleet):
     (home / "leaf.cnf").write_text("basicConstraints=CA:FALSE")
     (home / "v3.crt").write_bytes(openssl(home, "x509 -req -days 2 -CA ca.crt -CAkey ca.key -extfile leaf.cnf", request))
     (home / "v1.crt").write_bytes(version_1(home, request))
+    (home / "host.cnf").write_text("subjectAltName=IP:127.0.0.1")
+    long_serial = f"x509 -req -days 2 -CA ca.crt -CAkey ca.key -extfile host.cnf -set_serial 0x{'12' * 24}"
+    (home / "long.crt").write_bytes(openssl(home, long_serial, request))
     create = ("mirror", "create", "old", "--topics", "*")
+    old = (("v1", "is X.509 v1", "TLSv1_2"), ("v1", "is X.509 v1", "TLSv1_3"), ("v3", "alternative names", "TLSv1_3"))
+
+    def serve(kind, newest):
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.maximum_version = ssl.TLSVersion[newest]
+        tls.load_cert_chain(home / f"{kind}.crt", home / "broker.key")
+        source.tls = tls
+
+    def check_refused(cause, **keys):
+        target.reach(bootstrap=source.servers, **keys)
+        target.refuses(cause, *create)
+
+    def check_taken(**keys):
+        target.reach(bootstrap=source.servers, **keys)
+        target.command(*create)
+        target.mirror("delete")
+
     with Target(source) as target:
-        for kind, lack, newest in (("v1", "is X.509 v1", "TLSv1_2"), ("v1", "is X.509 v1", "TLSv1_3"), ("v3", "alternative names", "TLSv1_3")):
-            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            tls.maximum_version = ssl.TLSVersion[newest]
-            tls.load_cert_chain(home / f"{kind}.crt", home / "broker.key")
-            source.tls = tls
-            for keys, refusal in (
-                ({"tls_ca": "../ca.crt", "tls_names": "another"}, lack),
-                ({"tls_ca": "../other.crt", "tls_names": "broker"}, "no TLS with"),
-                ({"tls_ca": "../other.crt", "tls_pin": "../ca.crt"}, "no TLS with"),
-                ({"tls_ca": "../ca.crt", "tls_names": "another,broker"}, None),
-                ({"tls_ca": "../other.crt", "tls_pin": f"../{kind}.crt"}, None),
-            ):
-                target.reach(bootstrap=source.servers, **keys)
-                if refusal:
-                    target.refuses(refusal, *create)
-                else:
-                    target.command(*create)
-                    # Its jobs would keep connections that the next file does not allow.
-                    target.mirror("delete")
+        # The refusals come first, since a mirror that has run may leave a connection behind.
+        for kind, lack, newest in old:
+            serve(kind, newest)
+            check_refused(lack, tls_ca="../ca.crt", tls_names="another")
+            check_refused("no TLS with", tls_ca="../other.crt", tls_names="broker")
+            check_refused("no TLS with", tls_ca="../other.crt", tls_pin="../ca.crt")
+        serve("long", "TLSv1_3")
+        check_refused("no TLS with", tls_ca="../other.crt")
+        check_taken(tls_ca="../ca.crt")
+        for kind, _, newest in old:
+            serve(kind, newest)
+            check_taken(tls_ca="../ca.crt", tls_names="another,broker")
+            check_taken(tls_ca="../other.crt", tls_pin=f"../{kind}.crt")
 
 
 def thousand(source):

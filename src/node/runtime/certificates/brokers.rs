@@ -47,6 +47,20 @@ impl ServerCertVerifier for BrokerVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        let chain = ParsedCertificate::try_from(leaf).and_then(|leaf| {
+            verify_server_cert_signed_by_trust_anchor(
+                &leaf,
+                &self.roots,
+                intermediates,
+                now,
+                ALGORITHMS.all,
+            )?;
+            Ok(verify_server_name(&leaf, host).is_ok())
+        });
+        // This comes first, since the parser below refuses some of what webpki takes, such as a long serial number.
+        if matches!(chain, Ok(true)) {
+            return Ok(ServerCertVerified::assertion());
+        }
         let parsed = Certificate::from_der(leaf).map_err(damaged)?;
         let tbs = parsed.tbs_certificate();
         check_dates(tbs, now)?;
@@ -63,17 +77,7 @@ impl ServerCertVerifier for BrokerVerifier {
             })?;
             "is X.509 v1".into()
         } else {
-            let leaf = ParsedCertificate::try_from(leaf)?;
-            verify_server_cert_signed_by_trust_anchor(
-                &leaf,
-                &self.roots,
-                intermediates,
-                now,
-                ALGORITHMS.all,
-            )?;
-            if verify_server_name(&leaf, host).is_ok() {
-                return Ok(ServerCertVerified::assertion());
-            }
+            chain?;
             format!("does not have {} among its alternative names", host.to_str())
         };
         let common = tbs.subject().iter().filter(|part| part.oid == COMMON_NAME).last();
