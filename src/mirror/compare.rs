@@ -158,8 +158,9 @@ impl<W: World> Comparison<'_, W> {
         }
         drop(pairs);
         suspects.retain(|_, [ours, theirs]| ours != theirs);
-        // A key that was written again may have lost its earlier records on either side.
-        for place in &self.sides {
+        // A key that was written again may have lost its earlier records on either side. The copy is read last, because a
+        // tombstone may be copied and then expire at the source meanwhile.
+        for place in self.sides.iter().rev() {
             let mut rest = Reader::new(&self.fetches, place, end.max(self.later_start().await?), None);
             while !suspects.is_empty()
                 && let Some(record) = rest.next().await?
