@@ -99,3 +99,11 @@ fn the_page_on_security_secures_a_cluster() {
 fn the_page_on_operating_works_on_its_cluster() {
     run("docs/operate.md");
 }
+
+#[test]
+fn the_page_on_cores_pins_a_node() {
+    // The tutorial needs one core for the control thread and another for the shard.
+    if rustix::thread::sched_getaffinity(None).unwrap().count() >= 2 {
+        run("docs/cores.md");
+    }
+}
