@@ -31,9 +31,11 @@ fn every_link_leads_to_its_file_and_heading() {
 #[test]
 fn readme_leads_to_every_page() {
     let readme = Page::read(Path::new("README.md"));
+    let architecture = Page::read(Path::new("docs/architecture.md"));
     check_pages(|page| {
-        let is_lost =
-            page.path.starts_with("docs") && links(&readme).all(|link| page.path != Path::new(link));
-        is_lost.then(|| "README.md has no link to it".to_owned()).into_iter().collect()
+        let index = if page.path.starts_with("docs/internals") { &architecture } else { &readme };
+        let is_lost = page.path.starts_with("docs")
+            && links(index).all(|link| page.path != index.path.with_file_name(link));
+        is_lost.then(|| format!("{} has no link to it", index.path.display())).into_iter().collect()
     });
 }
