@@ -562,6 +562,16 @@ fn the_built_in_profiles_are_copies_of_those_in_tuning() {
     }
 }
 
+/// `dangerous-skip-verify` is left out on purpose: peers are always verified.
+#[test]
+fn the_features_of_rivven_cluster_exist() {
+    let (_, features) = include_str!("../Cargo.toml").split_once("\n[features]").unwrap();
+    let (features, _) = features.split_once("\n[").unwrap();
+    for name in ["compression", "full", "metrics-prometheus", "quic", "raft", "swim"] {
+        assert!(features.contains(&format!("\n{name} = [")), "{name}");
+    }
+}
+
 #[test]
 fn modules_do_not_import_each_other_in_circles() {
     for package in &PACKAGES {

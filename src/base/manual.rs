@@ -6,7 +6,12 @@ use std::path::Path;
 /// Fails unless `text` stands between the markers of `page`. With `UPDATE_MANUAL` set, writes it there.
 #[track_caller]
 pub fn assert_up_to_date(page: &str, text: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let path = folder.join("../..").join(page);
+    // A crate that `cargo package` made has no manual around it.
+    if !path.exists() && folder.join("Cargo.toml.orig").exists() {
+        return;
+    }
     let written = fs::read_to_string(&path).expect("the page exists");
     let (before, rest) = written.split_once("<!-- generated -->").expect("the page has the marker");
     let (_, after) = rest.split_once("<!-- /generated -->").expect("the page has the marker");

@@ -149,7 +149,7 @@ fn limits_are_those_of_the_running_node_or_else_of_the_unit_or_else_of_the_shell
     let tree = Tree::new("limits");
     let limits = |files| format!("Max open files 1024 {files} files\nMax locked memory 65536 65536 bytes");
     tree.put("proc/self/limits", &limits(4096));
-    tree.put(UNIT, include_str!("../../../tuning/highwater.service"));
+    tree.put(UNIT, include_str!("highwater.service"));
     tree.finds("ok", "nofile", "1048576 files in highwater.service");
     tree.finds("ok", "memlock", "unlimited");
     let drop_in = "[Service]\n#LimitNOFILE=1\nLimitNOFILE = 100:2000\nLimitMEMLOCK=16M";

@@ -37,16 +37,6 @@ mod tests {
     use super::*;
     use crate::config::keys::KEYS;
 
-    /// `dangerous-skip-verify` is left out on purpose: peers are always verified.
-    #[test]
-    fn the_features_of_the_other_project_exist() {
-        let (_, features) = include_str!("../../../Cargo.toml").split_once("\n[features]").unwrap();
-        let (features, _) = features.split_once("\n[").unwrap();
-        for name in ["compression", "full", "metrics-prometheus", "quic", "raft", "swim"] {
-            assert!(features.contains(&format!("\n{name} = [")), "{name}");
-        }
-    }
-
     #[test]
     fn other_keys_lead_to_keys_and_take_the_name_of_none() {
         for (path, meaning) in OTHER_KEYS {
