@@ -1,21 +1,20 @@
 #!/usr/bin/env python3
-"""Builds the image and runs it under Podman: podman.py BINARY FOLDER
+"""Tries the files of .ci/package, and runs the image under Podman: podman.py BINARY FOLDER
 
-It needs root, podman, podman-compose, runc, netavark, aardvark-dns, kcat and debootstrap, and no registry: FOLDER keeps a base image from
-debootstrap, and BINARY stands in for the build stage. Podman runs in namespaces of its own, with a store of its own.
+It needs root, podman, podman-compose, runc, netavark, aardvark-dns, kcat, dpkg-dev and debootstrap, and no registry: FOLDER keeps a base image
+from debootstrap, and BINARY stands in for the build. Podman runs in namespaces of its own, with a store of its own.
 """
 
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
 import unittest
 from pathlib import Path
 
-from containers import ENV, REPOSITORY, SECONDS_MAX, TUNING, kcat, run, wait_for
+from containers import ENV, REPOSITORY, SECONDS_MAX, TUNING, get, kcat, run, wait_for
 
 RECORDS = "".join(f"{number}\n" for number in range(1000))
 PATIENT = "--timeout", str(SECONDS_MAX)
@@ -115,16 +114,54 @@ class UnderPodman(unittest.TestCase):
         self.assert_kept(leader, times=2)
 
 
-def build(binary, base, work):
-    context = work / "context"
-    shutil.copytree(TUNING, context / "tuning")
-    shutil.copy(binary, context / "highwater")
-    shutil.copy("/etc/ssl/certs/ca-certificates.crt", context)
-    last_stage = re.search(r"(?ms)^FROM (\S+)\n.*", (TUNING / "Containerfile").read_text())
-    first_stage = "FROM scratch AS build\nCOPY highwater /src/target/dist/\nCOPY ca-certificates.crt /etc/ssl/certs/\n"
-    (context / "Containerfile").write_text(first_stage + last_stage[0])
-    podman("import", base, last_stage[1])
-    podman("build", "--pull-never", "--network=none", "--tag=highwater", context)
+class Packaged(unittest.TestCase):
+    base: Path
+    files: Path
+
+    def file(self, pattern):
+        [file] = self.files.glob(pattern)
+        return file
+
+    def unpack(self, *archives):
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory(dir=self.files.parent)))
+        for archive in archives:
+            run("tar", "-xf", archive, "-C", folder)
+        return folder
+
+    def test_each_file_has_its_checksum(self):
+        checked = run("sha256sum", "--check", "SHA256SUMS", cwd=self.files).splitlines()
+        self.assertCountEqual(checked, [f"{self.file(name).name}: OK" for name in ("*-linux.tar.gz", "*.deb", "*-image.tar", "*.tgz")])
+
+    def test_the_tarball_the_package_and_the_image_hold_the_same_program(self):
+        folder = self.unpack(self.file("*-linux.tar.gz"))
+        run("dpkg-deb", "--extract", self.file("*.deb"), folder)
+        sums = run("sha256sum", *folder.glob("*-linux/highwater"), folder / "usr/bin/highwater")
+        sums += podman("run", "--rm", "--network=none", "--entrypoint=sha256sum", "highwater", "/usr/bin/highwater")
+        self.assertEqual(sums.split()[::2], sums.split()[:1] * 3)
+
+    def test_the_tarball_serves_kcat_on_a_bare_debian(self):
+        root = self.unpack(self.base, self.file("*-linux.tar.gz"))
+        [program] = root.glob("*-linux/highwater")
+        # The mounts end with the node's namespace.
+        script = 'for path in dev proc sys; do mount --rbind "/$path" "$0/$path"; done; exec chroot "$0" "$1"'
+        with subprocess.Popen(["unshare", "--mount", "sh", "-ec", script, root, f"/{program.relative_to(root)}"], env=ENV) as node:
+            try:
+                wait_for("the node", lambda: node.poll() is not None or get("http://127.0.0.1:9094/readyz")[0] == 200)
+                self.assertIsNone(node.returncode)
+                records = "".join(f"{number}\n" for number in range(100_000))
+                kcat("127.0.0.1", "-P", "-t", "hello", "-p", "0", "-X", "enable.idempotence=true", input=records)
+                self.assertTrue(kcat("127.0.0.1", "-C", "-t", "hello", "-p", "0", "-c", "100000") == records)
+            finally:
+                node.terminate()
+        self.assertEqual(node.returncode, 0)
+
+
+def package(binary, base, files):
+    """Makes the files of a release, and loads the image from its file as a user would."""
+    subprocess.run([REPOSITORY / ".ci/package", "--program", binary, "--base", base, "--fast", files], env=ENV, check=True)
+    podman("rmi", "--all", "--force")
+    loaded = podman("load", "--input", *files.glob("*-image.tar"))
+    podman("tag", loaded.split()[-1], "highwater")
 
 
 def main():
@@ -152,7 +189,8 @@ def main():
     (work / "containers.conf").write_text(ENGINE)
     (work / "storage.conf").write_text(f'[storage]\ndriver = "overlay"\ngraphroot = "{work}/store"\nrunroot = "/run/store"\n')
     ENV.update(CONTAINERS_CONF=f"{work}/containers.conf", CONTAINERS_STORAGE_CONF=f"{work}/storage.conf")
-    build(binary, base, work)
+    Packaged.base, Packaged.files = base, work / "files"
+    package(binary, base, Packaged.files)
     unittest.main(argv=sys.argv[:1], buffer=True, verbosity=2)
 
 
