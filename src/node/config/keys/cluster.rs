@@ -334,7 +334,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         |c| c.cluster.topic_defaults.durability,
         [
             "`fsync`: a record is acknowledged when it is on disk.",
-            "`replicated`: when it is in memory; a power cut may lose what came within storage.flush_interval_ms.",
+            "`replicated`: when it is in memory. A power cut or `kill -9` of all replicas loses what is not flushed yet.",
         ]
     ),
     key!(

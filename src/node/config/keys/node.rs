@@ -122,7 +122,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "storage.flush_interval_ms",
         ms(1, 60_000),
         |c| c.storage.flush_interval,
-        ["The longest time until records of `durability: replicated` are flushed.",]
+        ["The longest time until the flush of records with `durability: replicated` begins.",]
     ),
     key!(
         "storage.recovery",
