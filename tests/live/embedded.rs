@@ -89,6 +89,7 @@ fn a_gateway_answers_a_line_and_stops_cleanly_on_sigterm() {
 fn the_program_of_the_readme_runs_twice() {
     let (_, program) = include_str!("../../examples/hello.rs").split_once("\n\n").unwrap();
     assert!(include_str!("../../README.md").contains(program), "README.md shows examples/hello.rs");
+    assert!(include_str!("../../docs/embed.md").contains(program), "the tutorial shows examples/hello.rs");
     let home = Home::new("hello");
     for run in 0..2 {
         let output = Command::new(example("hello")).current_dir(&home.root).output().unwrap();
