@@ -10,7 +10,9 @@ use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
-use openraft::{ChangeMembers, Instant as _};
+use openraft::raft::Precondition;
+use openraft::type_config::alias::LogIdOf;
+use openraft::{ChangeMembers, EntryPayload, Instant as _, Membership};
 
 use super::Raft;
 use super::stop::STOPPING;
@@ -162,7 +164,7 @@ impl Raft {
         if self.status().members.get(&node) == Some(&member) {
             return Ok(());
         }
-        self.0.shared.wait_for_transfer().await;
+        self.wait_until_changeable().await;
         let added = self.unless_stopping(self.0.group.add_learner(id, member, false)).await?;
         added.map(drop).map_err(AdminError::of_write)
     }
@@ -188,13 +190,12 @@ impl Raft {
         if matched.is_none_or(|matched| matched + PROMOTE_LAG_MAX < status.last_log.unwrap_or(0)) {
             return Err(AdminError::Lags(node));
         }
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([raft_id(node)])), true).await
+        self.change_voters(|voters| voters | &BTreeSet::from([raft_id(node)]), true).await
     }
 
     /// Makes exactly these members the voters. All other members become learners.
     pub async fn set_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), AdminError> {
-        let ids = voters.iter().map(|node| raft_id(*node)).collect_tree();
-        self.change(ChangeMembers::ReplaceAllVoters(ids), true).await
+        self.change_voters(|_| voters.iter().map(|node| raft_id(*node)).collect_tree(), true).await
     }
 
     /// Changes the address of a member. Fails if `member.disk` (the id of the data directory) differs from the id in
@@ -203,24 +204,23 @@ impl Raft {
         if self.status().members.get(&node).is_none_or(|known| known.disk != VACANT) {
             self.check_disk(node, member.disk)?;
         }
-        self.change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id(node), member)])), true).await
+        self.change_nodes(ChangeMembers::SetNodes(BTreeMap::from([(raft_id(node), member)]))).await
     }
 
     /// Turns a voter into a learner.
     pub async fn demote(&self, node: NodeId) -> Result<(), AdminError> {
         self.check_removable(node)?;
-        self.change(ChangeMembers::RemoveVoters(BTreeSet::from([raft_id(node)])), true).await
+        self.change_voters(|voters| voters - &BTreeSet::from([raft_id(node)]), true).await
     }
 
     /// Removes a voter or a learner from the group. The last voter cannot be removed.
     pub async fn remove(&self, node: NodeId) -> Result<(), AdminError> {
         self.check_removable(node)?;
         let ids = BTreeSet::from([raft_id(node)]);
-        let change = match self.status().voters.contains(&node) {
-            true => ChangeMembers::RemoveVoters(ids),
-            false => ChangeMembers::RemoveNodes(ids),
-        };
-        self.change(change, false).await
+        match self.status().voters.contains(&node) {
+            true => self.change_voters(|voters| voters - &ids, false).await,
+            false => self.change_nodes(ChangeMembers::RemoveNodes(ids)).await,
+        }
     }
 
     fn check_removable(&self, node: NodeId) -> Result<(), AdminError> {
@@ -234,10 +234,54 @@ impl Raft {
         }
     }
 
-    async fn change(&self, change: ChangeMembers<u64, Member>, retain: bool) -> Result<(), AdminError> {
-        self.0.shared.wait_for_transfer().await;
-        let changed = self.unless_stopping(self.0.group.change_membership(change, retain)).await?;
+    async fn change_nodes(&self, change: ChangeMembers<u64, Member>) -> Result<(), AdminError> {
+        self.wait_until_changeable().await;
+        let changed = self.unless_stopping(self.0.group.change_membership(change, true)).await?;
         changed.map(drop).map_err(AdminError::of_write)
+    }
+
+    /// Replaces the newest voters with `edit` of them. With `retain`, those that no longer vote become learners.
+    ///
+    /// The change always goes through joint consensus, which openraft skips where the majorities intersect. A member that
+    /// starts asks only the voters in its log, so a voter must not vanish from there before a majority has agreed.
+    async fn change_voters(
+        &self,
+        edit: impl FnOnce(&BTreeSet<u64>) -> BTreeSet<u64>,
+        retain: bool,
+    ) -> Result<(), AdminError> {
+        self.wait_until_changeable().await;
+        let group = &self.0.group;
+        let current = group.with_raft_state(|state| state.membership_state.effective().clone());
+        let current =
+            self.unless_stopping(current).await?.map_err(|error| AdminError::Ended(error.to_string()))?;
+        let newest = current.get_joint_config().last().cloned().unwrap_or_default();
+        let goal = edit(&newest);
+        let unchanged_since =
+            |last_membership_log_id| [Precondition::LastMembershipLogId { last_membership_log_id }];
+        let mut last_change = *current.log_id();
+        if !current.get_joint_config().contains(&goal) {
+            let nodes: BTreeMap<u64, Member> =
+                current.nodes().map(|(id, member)| (*id, member.clone())).collect_tree();
+            let joint = Membership::new(vec![newest, goal.clone()], nodes);
+            let joint = joint.map_err(|error| AdminError::Refused(error.to_string()))?;
+            let begun = group.append_membership(joint, EntryPayload::Blank, unchanged_since(last_change));
+            last_change = Some(self.unless_stopping(begun).await?.map_err(AdminError::of_write)?.log_id);
+        }
+        let goal = ChangeMembers::ReplaceAllVoters(goal);
+        let ended = group.change_membership_if(goal, retain, unchanged_since(last_change));
+        self.unless_stopping(ended).await?.map(drop).map_err(AdminError::of_write)
+    }
+
+    /// Waits for a leadership transfer, and briefly for a new leader's first commit, before which it refuses changes.
+    async fn wait_until_changeable(&self) {
+        let mut metrics = self.0.group.metrics();
+        let first_commit = metrics.wait_until(|now| {
+            let has_committed = now.local_committed.is_some_and(|id| id.leader_id.term == now.current_term);
+            has_committed || now.current_leader != Some(now.id)
+        });
+        // The change itself reports what has gone wrong.
+        let _ = tokio::time::timeout(self.0.contact_timeout, first_commit).await;
+        self.0.shared.wait_for_transfer().await;
     }
 
     pub(super) async fn unless_stopping<T>(&self, call: impl Future<Output = T>) -> Result<T, AdminError> {
@@ -277,7 +321,7 @@ impl Raft {
         let metrics = self.0.group.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let index = |id: &Option<super::types::LogId>| id.map(|id| id.index);
+        let index = |id: &Option<LogIdOf<TypeConfig>>| id.map(|id| id.index);
         let progress = metrics.replication.iter().flatten().filter_map(|(id, matched)| {
             Some((node_id(*id)?, Progress { matched: matched.map(|id| id.index) }))
         });
@@ -292,7 +336,7 @@ impl Raft {
             term: metrics.current_term,
             leader: metrics.current_leader.and_then(node_id),
             voters: membership.voter_ids().filter_map(node_id).collect_tree(),
-            learners: membership.learner_ids().filter_map(node_id).collect_tree(),
+            learners: membership.non_write_voter_ids().filter_map(node_id).collect_tree(),
             members: members.collect_tree(),
             is_joint: membership.get_joint_config().len() > 1,
             progress: progress.collect_tree(),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use highwater_shards::ids::{NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::types::{LogEntry, LogId, Payload, SnapshotMeta, StoredMembership, Tag};
+use super::types::{EntryPayload, LogEntry, LogId, Payload, SnapshotMeta, StoredMembership, Tag};
 
 /// Deduplication state for one node's proposals. It identifies the last proposal that was applied.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -53,19 +53,15 @@ impl AppliedState {
     /// Applies the next entry of the log.
     pub fn apply(&mut self, entry: &LogEntry) -> ApplyEffect {
         let applied = match &entry.payload {
-            openraft::EntryPayload::Blank | openraft::EntryPayload::Normal(Payload::Probe(_)) => {
-                ApplyEffect::Nothing
-            }
-            openraft::EntryPayload::Membership(membership) => {
+            EntryPayload::Blank | EntryPayload::Normal(Payload::Probe(_)) => ApplyEffect::Nothing,
+            EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
                 ApplyEffect::Nothing
             }
-            openraft::EntryPayload::Normal(Payload::Entry { tag: Some(tag), .. })
-                if self.has_applied(*tag) =>
-            {
+            EntryPayload::Normal(Payload::Entry { tag: Some(tag), .. }) if self.has_applied(*tag) => {
                 ApplyEffect::Duplicate
             }
-            openraft::EntryPayload::Normal(Payload::Entry { tag, body }) => {
+            EntryPayload::Normal(Payload::Entry { tag, body }) => {
                 if let Some(tag) = tag {
                     let session = LastProposal { incarnation: tag.incarnation, sequence: tag.sequence };
                     self.sessions.insert(tag.node, session);
@@ -95,7 +91,18 @@ mod tests {
     fn entry(index: u64, incarnation: u64, sequence: u64) -> LogEntry {
         let tag = Some(Tag { node: NodeId(1), incarnation, sequence });
         let payload = Payload::Entry { tag, body: Bytes::new() };
-        LogEntry { log_id: LogId::new_term_index(1, index), payload: openraft::EntryPayload::Normal(payload) }
+        LogEntry { log_id: LogId::new_term_index(1, index), payload: EntryPayload::Normal(payload) }
+    }
+
+    #[test]
+    fn the_state_in_a_snapshot_keeps_its_bytes() {
+        let mut machine = AppliedState::default();
+        let founders = BTreeMap::from([(2, crate::Member::default())]);
+        let payload = EntryPayload::Membership(founders.into());
+        machine.apply(&LogEntry { log_id: LogId::new_term_index(0, 0), payload });
+        machine.apply(&entry(1, 7, 8));
+        let bytes = [&[1, 1, 1][..], &[1, 0, 0, 1, 1, 2, 1, 2, 0, 0], &[1], &[1, 1, 7, 8]].concat();
+        assert_eq!(postcard::to_stdvec(&machine).unwrap(), bytes);
     }
 
     #[test]

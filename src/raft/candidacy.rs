@@ -6,22 +6,18 @@
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::RaftGroup;
-use super::types::{DiskId, StoredMembership};
+use super::types::DiskId;
 
-/// Whether `membership` lists the id `me` with another disk than this node's.
-pub(super) fn lists_previous_disk(membership: &StoredMembership, me: u64, disk: DiskId) -> bool {
-    membership.membership().get_node(&me).is_some_and(|member| member.disk != disk)
-}
-
-/// Switches the election timer off while the log names a predecessor. Ends with the group.
+/// Switches the election timer on, except while the log lists the id `me` with another disk. Ends with the group.
 pub(super) async fn guard(group: RaftGroup, me: u64, disk: DiskId) {
     let mut metrics = group.server_metrics();
     loop {
-        group.runtime_config().elect(!lists_previous_disk(
-            &metrics.borrow_watched().membership_config,
-            me,
-            disk,
-        ));
+        let listed = metrics.borrow_and_update().membership_config.get_node(&me).map(|member| member.disk);
+        let may_stand = listed.is_none_or(|listed| listed == disk);
+        // The metrics change with each heartbeat, and setting the switch wakes openraft.
+        if group.runtime_config().is_elect_enabled() != may_stand {
+            group.runtime_config().elect(may_stand);
+        }
         if metrics.changed().await.is_err() {
             return;
         }

@@ -11,14 +11,17 @@
 //!
 //! [`Store`] runs the same driver outside a Highwater node, to replicate a state machine of your own.
 
+mod adapter;
 mod admin;
 mod applied_state;
 mod candidacy;
 mod cold_start;
+mod convert;
 mod diverged;
 mod heartbeat;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod host;
+mod lease;
 mod log;
 mod metrics;
 mod network;
@@ -57,6 +60,7 @@ use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, Revision};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, Instant as _, SnapshotPolicy};
+use send_wrapper::SendWrapper;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
@@ -64,7 +68,7 @@ pub use self::admin::AdminError;
 pub use self::admin::{Progress, Status};
 use self::applied_state::{AppliedState, ApplyEffect};
 use self::cold_start::{ElectionWait, VoteGate, VoterPoller};
-use self::heartbeat::HeartbeatResponder;
+use self::heartbeat::HeartbeatGate;
 use self::host::{Folder, ThreadWorkers, Workers};
 pub use self::log::LogBatchCounts;
 use self::log::{LogReader, UnstartedLog};
@@ -102,7 +106,7 @@ pub use self::NoNetwork as Alone;
 #[doc(hidden)]
 pub use self::{LogBatchCounts as Contents, RecoveredRaft as Opened};
 
-type RaftGroup = openraft::Raft<TypeConfig, state::StateMachineAdapter>;
+type RaftGroup = openraft::Raft<TypeConfig, SendWrapper<state::StateMachineAdapter>>;
 
 /// Name of the Raft folder in the data directory.
 #[cfg_attr(not(internals), doc(hidden))]
@@ -181,20 +185,22 @@ impl RaftConfig {
             heartbeat_interval: ms(self.heartbeat),
             election_timeout_min: ms(self.election_min),
             election_timeout_max: ms(self.election_max),
+            // `candidacy::guard` enables elections.
+            enable_elect: false,
             enable_pre_vote: Some(true),
             // A leader that has lost its majority pauses its heartbeats, so that another node can be elected.
             quorum_loss_probe_interval: Some(2 * ms(self.election_max) + ms(self.election_min)),
             // A leader that restarts has to be elected again. Without a new vote, it could
             // lead with a state that is older than what was read from it before the restart.
             enable_leader_restore: Some(false),
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every.max(1)),
             max_in_snapshot_log_to_keep: self.keep_entries,
             replication_lag_threshold: self.snapshot_every + self.keep_entries,
             purge_batch_size: 256,
             max_payload_entries: 1024,
             // A whole snapshot needs no tight limit, because each of its chunks has a deadline.
             install_snapshot_timeout: 3_600_000,
-            backoff: "50ms 100ms 200ms ...1s".into(),
+            backoff: Some("50ms 100ms 200ms ...1s".into()),
             ..Config::default()
         };
         config.validate()
@@ -480,7 +486,7 @@ impl Raft {
         let reader = log.reader();
         let current = snapshot.map(|mut file| {
             let content = file.content.take().expect("an opened snapshot was read");
-            openraft::Snapshot { meta: content.machine.meta(), snapshot: file }
+            openraft::Snapshot { meta: content.machine.meta().into(), snapshot: file }
         });
         let shared = RaftShared::new(
             (folder, Rc::clone(&workers)),
@@ -503,6 +509,8 @@ impl Raft {
         };
         let machine = state::StateMachineAdapter::new(Rc::clone(&shared));
         let id = raft_id(config.node);
+        let (peers, log, machine) =
+            (SendWrapper::new(peers), SendWrapper::new(log), SendWrapper::new(machine));
         let group = RaftGroup::new(id, Arc::new(openraft), peers, log, machine).await;
         let group = group.map_err(|error| RaftError::Fatal(error.to_string()))?;
         let heard = Rc::new(Cell::new(LeaderContact::now(None)));
@@ -516,7 +524,7 @@ impl Raft {
             pause: config.heartbeat / 2,
             contact_timeout: silence,
         };
-        let asking = poller.begin(election_wait).await.map(spawn_local);
+        let asking = poller.clone().begin(election_wait).await.map(spawn_local);
         let flushing = election_wait.map(|_| spawn_local(reader.clone().flush_commits(config.heartbeat / 2)));
         let server = RaftServer {
             gate,
@@ -526,7 +534,7 @@ impl Raft {
             counters: counters.clone(),
             calls: Cell::new(0),
             conflicts: Cell::new(0),
-            heartbeats: HeartbeatResponder::default(),
+            heartbeats: HeartbeatGate::default(),
             heard: Rc::clone(&heard),
             followed: Cell::new(None),
             receiving: Mutex::new(SnapshotTransfers::default()),
@@ -544,6 +552,7 @@ impl Raft {
         let snapshots = (group.clone(), Rc::clone(&shared));
         let tasks = [
             spawn_local(proposer.run(proposal_receiver)),
+            spawn_local(poller.end_stale_lease(config.election_max)),
             spawn_local(candidacy::guard(group.clone(), id, disk)),
             spawn_local(watch(group.clone(), owner, heard, silence)),
             spawn_local(async move {
@@ -570,22 +579,7 @@ impl Raft {
             server: Rc::new(server),
             tasks,
         };
-        let raft = Self(Rc::new(inner));
-        raft.elect_sole_voter().await;
-        Ok(raft)
-    }
-
-    /// Starts an election without delay if this node is the only voter, because no other node can be leading.
-    async fn elect_sole_voter(&self) {
-        let (me, disk) = (raft_id(self.0.node), self.0.disk);
-        let is_sole = move |state: &openraft::RaftState<TypeConfig>| {
-            let membership = state.membership_state.effective();
-            membership.voter_ids().eq([me]) && !candidacy::lists_previous_disk(membership, me, disk)
-        };
-        if let Ok(true) = self.0.group.with_raft_state(is_sole).await {
-            // An error means that the group has ended, which an event reports.
-            let _ = self.0.group.trigger().elect(false).await;
-        }
+        Ok(Self(Rc::new(inner)))
     }
 
     /// Starts an election to replace the leader `gone`, which is reported dead. The election starts as soon as that
@@ -617,9 +611,7 @@ impl Raft {
     pub async fn give_up_on(&self, gone: NodeId) {
         let vote = self.0.group.metrics().borrow_watched().vote;
         if self.status().leader == Some(gone) {
-            // A transfer to another node ends the lease and starts no election. An error means that the group has ended.
-            let transfer = openraft::raft::TransferLeaderRequest::new(vote, types::raft_id(gone), None);
-            let _ = self.0.group.handle_transfer_leader(transfer).await;
+            lease::end(&self.0.group, vote.into()).await;
         }
     }
 
@@ -732,7 +724,7 @@ impl Network for NoNetwork {
     }
 }
 
-/// Reports leader changes and the shutdown of Raft to the control loop. Also stops the heartbeat and election timers
+/// Reports leader changes and the shutdown of Raft to the control loop. Also stops the heartbeat timer
 /// while the leader is the only member, so that an idle node does no work.
 ///
 /// openraft keeps reporting a dead leader until a new one is elected. That can take a long time if pre-votes keep
@@ -747,9 +739,18 @@ async fn watch(group: RaftGroup, owner: StateOwner, heard: Rc<Cell<LeaderContact
             let leads = now.current_leader == Some(now.id);
             let alone = leads && now.membership_config.nodes().count() == 1;
             let needs_others = leads && now.membership_config.membership().voter_ids().count() > 1;
-            (now.vote.leader_id.term, leader_in(&now.vote, now.current_leader), now.id, alone, needs_others)
+            (
+                now.vote.leader_id.term,
+                leader_in(&now.vote.into(), now.current_leader),
+                now.id,
+                alone,
+                needs_others,
+            )
         };
-        group.runtime_config().tick(!alone);
+        // The metrics change with each heartbeat, and setting the switch wakes openraft.
+        if group.runtime_config().is_tick_enabled() == alone {
+            group.runtime_config().tick(!alone);
+        }
         let follows = named.is_some_and(|named| named != me);
         let unheard = if needs_others {
             // `None` means that this node was just elected, so it has heard a majority.

@@ -11,21 +11,19 @@ use futures_util::stream::{self, Stream, StreamExt as _};
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendError, AppendResult};
 
 use super::cold_start::VoteGate;
 use super::host::{Workers, blocking};
 use super::metrics::RaftCounters;
 use super::older_copy::MemberAcks;
 use super::snapshot::SnapshotFile;
-use super::state::WholeSnapshot;
 use super::stop::{STOPPING, StopFlag};
 use super::types::{DiskId, Member, TypeConfig, Vote, node_id};
-use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy};
+use super::wire::{
+    self, AppendEntriesRequest, AppendEntriesResponse, Body, Chunk, ChunkAnswer, OlderCopy, VoteRequest,
+    VoteResponse,
+};
 use crate::network::AnyNetwork;
 use highwater_control::membership::VACANT;
 use highwater_net::{CallError, Class};
@@ -45,9 +43,7 @@ const CHUNK_TRIES: u32 = 10;
 const CHUNK_BUSY_RETRIES: u32 = 600;
 const CHUNK_PAUSE: Duration = Duration::from_millis(200);
 
-type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
-type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + 'a>>;
-type BoxStream<'a, T> = std::pin::Pin<Box<dyn Stream<Item = T> + 'a>>;
+pub(super) type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 /// Creates the clients for calls to other nodes.
 pub(super) struct RaftClientFactory {
@@ -75,8 +71,8 @@ pub(super) struct RaftClient {
 }
 
 impl RaftClientFactory {
-    fn peer(&self, to: u64, member: &Member, class: Class) -> RaftClient {
-        // openraft keeps a vacancy's clients for the disk that fills it, so an earlier such disk has the same key.
+    pub fn peer(&self, to: u64, member: &Member, class: Class) -> RaftClient {
+        // The disk that fills a vacancy may answer before the membership names it, so an earlier one has the same key.
         if let Some(node) = node_id(to).filter(|_| member.disk == VACANT) {
             self.acknowledged.forget((node, VACANT));
         }
@@ -97,28 +93,12 @@ impl RaftClientFactory {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
-    type Network = RaftClient;
-
-    async fn new_client(&mut self, target: u64, node: &Member) -> RaftClient {
-        self.peer(target, node, Class::Append)
-    }
-
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> RaftClient {
-        self.peer(target, node, Class::Urgent)
-    }
-
-    async fn new_snapshot_client(&mut self, target: u64, node: &Member) -> RaftClient {
-        self.peer(target, node, Class::Bulk)
-    }
-}
-
 fn protocol_error(what: &str) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(what))
 }
 
 impl RaftClient {
-    async fn ask<B: Body>(
+    pub async fn ask<B: Body>(
         &self,
         class: Class,
         kind: u16,
@@ -139,50 +119,91 @@ impl RaftClient {
     }
 
     /// A candidate counts its own vote, so it asks for others only if it could vote for its own log.
-    async fn ask_for_vote(
+    pub async fn ask_for_vote(
         &self,
         kind: u16,
-        rpc: &VoteRequest<TypeConfig>,
+        rpc: &VoteRequest,
         deadline: Duration,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
+    ) -> RpcResult<VoteResponse> {
         let admitted = self.stop.or(self.gate.admit_vote(None, rpc.last_log_id)).await;
         let admitted = admitted.unwrap_or_else(|| Err(STOPPING.into()));
         admitted.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))?;
         self.ask(Class::Urgent, kind, rpc, deadline).await
     }
 
-    async fn append(
+    /// Pipelines appends. Returns their responses in order, up to the first failure.
+    pub fn stream_appends(
+        self,
+        input: impl Stream<Item = AppendEntriesRequest> + Unpin,
+        heartbeat: Duration,
+    ) -> impl Stream<Item = RpcResult<AppendResult<TypeConfig>>> {
+        let answers = input.map(move |rpc| {
+            let peer = self.clone();
+            async move { peer.append(rpc, heartbeat).await }
+        });
+        let answers = answers.buffered(APPENDS_IN_FLIGHT);
+        stream::unfold(Some((answers, None)), async |state| {
+            let (mut answers, taken) = state?;
+            let answer = match answers.next().await? {
+                // This append overtook the one before it, so the conflict
+                // says nothing about the follower's current log.
+                Ok(Err(AppendError::Conflict { log_id, .. })) if taken >= Some(log_id) => {
+                    Err(protocol_error(
+                        "the follower lost entries that it had accepted, or appends arrived out of order",
+                    ))
+                }
+                answer => answer,
+            };
+            let goes_on = match &answer {
+                Ok(Ok(last)) => Some((answers, taken.max(*last))),
+                _ => None,
+            };
+            Some((answer, goes_on))
+        })
+    }
+
+    /// `heartbeat` is the interval between two heartbeats.
+    pub async fn append(
         &self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let (vote, before) = (rpc.vote, rpc.prev_log_id);
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(before);
+        rpc: AppendEntriesRequest,
+        heartbeat: Duration,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let (vote, before, last) = (rpc.vote, rpc.prev_log_id, rpc.last_log_id());
         // Looks only at acknowledgements from before this call. Appends can overtake each other, so a later
         // acknowledgement may be for entries that the node did not have yet when it handled this append.
         let member = self.to.map(|to| (to, self.disk));
         let stored =
             member.zip(before).and_then(|(member, before)| self.acknowledged.covering(member, vote, before));
-        let answer = self.ask(self.class, wire::APPEND, &rpc, APPEND_TIMEOUT).await?;
+        let answer = self.ask(self.class, wire::APPEND, &rpc, APPEND_TIMEOUT);
+        let answer = match self.class {
+            // openraft sends no heartbeat while one is in flight, so a lost one would otherwise outlast the lease.
+            Class::Urgent => tokio::time::timeout(heartbeat, answer)
+                .await
+                .map_err(|_| protocol_error("the member does not answer a heartbeat in time"))??,
+            _ => answer.await?,
+        };
         if let (AppendEntriesResponse::Success, Some(member), Some(last)) = (&answer, member, last) {
             self.acknowledged.note(member, vote, last);
         }
-        match answer {
-            AppendEntriesResponse::Conflict if rpc.prev_log_id.is_none() => Err(protocol_error(
+        match (answer, before, stored) {
+            (AppendEntriesResponse::Success, ..) => Ok(Ok(last.map(Into::into))),
+            (AppendEntriesResponse::HigherVote(vote), ..) => Ok(Err(AppendError::HigherVote(vote.into()))),
+            (AppendEntriesResponse::Conflict, None, _) => Err(protocol_error(
                 "the follower reports a conflict for an append that begins at the start of the log",
             )),
-            AppendEntriesResponse::Conflict if stored.is_some() => {
-                stored
-                    .into_iter()
-                    .for_each(|acknowledged| self.send_older_copy_notice(OlderCopy { vote, acknowledged }));
+            (AppendEntriesResponse::Conflict, _, Some(acknowledged)) => {
+                self.send_older_copy_notice(OlderCopy { vote, acknowledged });
                 // openraft waits between its attempts to reach an unreachable node,
                 // up to one second. So the error says that the member is unreachable.
                 let why = "the member lacks entries that it had acknowledged";
                 Err(RPCError::Unreachable(Unreachable::from_string(why)))
             }
-            AppendEntriesResponse::PartialSuccess(_) => {
+            (AppendEntriesResponse::Conflict, Some(before), None) => {
+                Ok(Err(AppendError::Conflict { log_id: before.into(), hint: None }))
+            }
+            (AppendEntriesResponse::PartialSuccess(_), ..) => {
                 Err(protocol_error("the follower accepted only a part of an append"))
             }
-            answer => Ok(answer),
         }
     }
 
@@ -241,96 +262,21 @@ impl RaftClient {
             tokio::time::sleep(CHUNK_PAUSE).await;
         }
     }
-}
 
-impl RaftNetworkV2<TypeConfig> for RaftClient {
-    type SnapshotData = SnapshotFile;
-
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        self.append(rpc).await
-    }
-
-    /// Pipelines appends. Returns their responses in order, up to the first failure.
-    fn stream_append<'s, S>(
-        &'s mut self,
-        input: S,
-        _option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
-    where
-        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin + 'static,
-    {
-        let peer = self.clone();
-        let answers = input.map(move |rpc| {
-            let peer = peer.clone();
-            async move {
-                let before = rpc.prev_log_id;
-                let last = rpc.entries.last().map(|entry| entry.log_id).or(before);
-                Ok(peer.append(rpc).await?.into_stream_result(before, last))
-            }
-        });
-        let answers = answers.buffered(APPENDS_IN_FLIGHT);
-        let until_failure = stream::unfold(Some((answers, None)), async |state| {
-            let (mut answers, taken) = state?;
-            let answer = match answers.next().await? {
-                // This append overtook the one before it, so the conflict
-                // says nothing about the follower's current log.
-                Ok(Err(StreamAppendError::Conflict(at))) if taken >= Some(at) => Err(protocol_error(
-                    "the follower lost entries that it had accepted, or appends arrived out of order",
-                )),
-                answer => answer,
-            };
-            let goes_on = match &answer {
-                Ok(Ok(last)) => Some((answers, taken.max(*last))),
-                _ => None,
-            };
-            Some((answer, goes_on))
-        });
-        let until_failure: BoxStream<'s, _> = Box::pin(until_failure);
-        Box::pin(async move { Ok(until_failure) })
-    }
-
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.ask_for_vote(wire::VOTE, &rpc, option.hard_ttl()).await
-    }
-
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.ask_for_vote(wire::PRE_VOTE, &rpc, option.hard_ttl()).await
-    }
-
-    async fn full_snapshot(
-        &mut self,
+    /// Sends a snapshot like [`Self::send`], unless `cancel` ends first.
+    pub async fn send_snapshot(
+        &self,
         vote: Vote,
-        snapshot: WholeSnapshot,
-        cancel: impl Future<Output = ReplicationClosed> + 'static,
-        _option: RPCOption,
-    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        file: &SnapshotFile,
+        cancel: impl Future<Output = ReplicationClosed>,
+    ) -> Result<Vote, StreamingError<TypeConfig>> {
         let vote = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
-            sent = self.send(vote, &snapshot.snapshot) => sent?,
+            sent = self.send(vote, file) => sent?,
         };
         self.counters.count(|stats| stats.snapshots_sent += 1);
-        Ok(SnapshotResponse::new(vote))
-    }
-
-    async fn transfer_leader(
-        &mut self,
-        request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        self.ask(Class::Urgent, wire::TRANSFER_LEADER, &request, option.hard_ttl()).await
+        Ok(vote)
     }
 }
 
@@ -343,12 +289,12 @@ mod tests {
     use highwater_net::Network;
 
     use super::super::host::ThreadWorkers;
-    use super::super::types::{LogEntry, LogId};
+    use super::super::types::{EntryPayload, LogEntry, LogId};
     use super::*;
 
     /// A mock network that returns scripted responses in order.
     #[derive(Clone)]
-    struct Answers(Rc<RefCell<VecDeque<AppendEntriesResponse<TypeConfig>>>>);
+    struct Answers(Rc<RefCell<VecDeque<AppendEntriesResponse>>>);
 
     impl Network for Answers {
         async fn call(
@@ -362,16 +308,16 @@ mod tests {
             let answer = self.0.borrow_mut().pop_front().expect("no more is asked");
             // Lets the next append be sent before this one is answered.
             tokio::task::yield_now().await;
-            Ok(wire::encode_answer::<AppendEntriesRequest<TypeConfig>>(kind, &answer))
+            Ok(wire::encode_answer::<AppendEntriesRequest>(kind, &answer))
         }
     }
 
-    fn append(index: u64) -> AppendEntriesRequest<TypeConfig> {
+    fn append(index: u64) -> AppendEntriesRequest {
         let id = |index| LogId::new_term_index(3, index);
         AppendEntriesRequest {
             vote: Vote::new_committed(3, 1),
             prev_log_id: Some(id(index - 1)),
-            entries: vec![LogEntry { log_id: id(index), payload: openraft::EntryPayload::Blank }],
+            entries: vec![LogEntry { log_id: id(index), payload: EntryPayload::Blank }],
             leader_commit: None,
         }
     }
@@ -390,20 +336,20 @@ mod tests {
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
-            let mut peer = peers.peer(2, &Member::default(), Class::Append);
+            let peer = peers.peer(2, &Member::default(), Class::Append);
             let input = stream::iter([append(8), append(9)]);
-            let option = RPCOption::new(Duration::from_secs(1));
-            let answers = peer.stream_append(input, option).await.unwrap();
+            let answers = peer.stream_appends(input, APPEND_TIMEOUT);
             let answers: Vec<_> = answers.collect().await;
             assert!(matches!(answers[0], Ok(Ok(Some(id))) if id.index == 8), "{:?}", answers[0]);
             assert!(answers[1].is_err() && answers.len() == 2, "{answers:?}");
             let answers = Answers(Rc::new(RefCell::new([Conflict].into())));
             let peers = RaftClientFactory { net: Rc::new(answers), acknowledged: Rc::default(), ..peers };
-            let option = RPCOption::new(Duration::from_secs(1));
-            let mut peer = peers.peer(2, &Member::default(), Class::Append);
-            let answers = peer.stream_append(stream::iter([append(9)]), option).await.unwrap();
+            let peer = peers.peer(2, &Member::default(), Class::Append);
+            let answers = peer.stream_appends(stream::iter([append(9)]), APPEND_TIMEOUT);
             let answers: Vec<_> = answers.collect().await;
-            assert!(matches!(answers[..], [Ok(Err(StreamAppendError::Conflict(id)))] if id.index == 8));
+            assert!(
+                matches!(answers[..], [Ok(Err(AppendError::Conflict { log_id, .. }))] if log_id.index == 8)
+            );
         });
     }
 }

@@ -14,7 +14,6 @@ use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -22,15 +21,19 @@ use tokio::time::Instant;
 use super::RaftGroup;
 use super::cold_start::VoteGate;
 use super::diverged;
-use super::heartbeat::HeartbeatResponder;
+use super::heartbeat::HeartbeatGate;
 use super::host::blocking;
+use super::lease;
 use super::log::LogReader;
 use super::metrics::RaftCounters;
 use super::snapshot::{IncomingSnapshot, SNAPSHOT_BYTES_MAX};
 use super::state::RaftShared;
 use super::stop::STOPPING;
 use super::types::{Payload, TypeConfig, Vote, node_id, raft_id};
-use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy, PositionRequest, Propose, ProposeAnswer};
+use super::wire::{
+    self, AppendEntriesRequest, AppendEntriesResponse, Body, Chunk, ChunkAnswer, OlderCopy, PositionRequest,
+    Propose, ProposeAnswer, TransferLeaderRequest, VoteRequest,
+};
 use highwater_net::Incoming;
 use highwater_net::auth::PeerIdentity;
 
@@ -55,7 +58,7 @@ pub(super) struct RaftServer {
     pub calls: Cell<usize>,
     /// Number of appends in a row that conflicted with this node's log.
     pub conflicts: Cell<u32>,
-    pub heartbeats: HeartbeatResponder,
+    pub heartbeats: HeartbeatGate,
     pub heard: Rc<Cell<LeaderContact>>,
     /// The last sender that was accepted as the leader, and when.
     pub followed: Cell<Option<(PeerIdentity, Instant)>>,
@@ -128,34 +131,38 @@ impl RaftServer {
     async fn answer_to(&self, call: &Incoming) -> Result<Bytes, String> {
         match call.kind {
             wire::APPEND => {
-                let rpc: AppendEntriesRequest<TypeConfig> = decode(call)?;
+                let rpc: AppendEntriesRequest = decode(call)?;
                 of(call.from, &rpc.vote, true)?;
                 check_append(&rpc)?;
                 self.on_leader(call, &rpc.vote);
                 self.gate.admit(Some(call.from)).await?;
                 self.check_history(call.from, &rpc).await?;
-                let answer = self.heartbeats.append(&self.group, &self.log, rpc).await;
-                let answer = answer.map_err(|error| error.to_string())?;
+                let is_heartbeat = rpc.entries.is_empty();
+                let answer = self.group.append_entries(rpc.into()).await;
+                let answer = AppendEntriesResponse::from(answer.map_err(|error| error.to_string())?);
+                if is_heartbeat && answer.is_success() {
+                    self.heartbeats.admit(&self.log)?;
+                }
                 self.slow_conflicts_down(&answer).await;
-                Ok(wire::encode_answer::<AppendEntriesRequest<TypeConfig>>(call.kind, &answer))
+                Ok(wire::encode_answer::<AppendEntriesRequest>(call.kind, &answer))
             }
             wire::VOTE | wire::PRE_VOTE => {
-                let rpc: VoteRequest<TypeConfig> = decode(call)?;
+                let rpc: VoteRequest = decode(call)?;
                 of(call.from, &rpc.vote, false)?;
                 self.gate.admit_vote(Some(call.from), rpc.last_log_id).await?;
                 let answer = match call.kind {
-                    wire::VOTE => self.group.vote(rpc).await,
-                    _ => self.group.pre_vote(rpc).await,
+                    wire::VOTE => lease::vote(&self.group, rpc).await,
+                    _ => self.group.pre_vote(rpc.into()).await,
                 };
                 let answer = answer.map_err(|error| error.to_string())?;
-                Ok(wire::encode_answer::<VoteRequest<TypeConfig>>(call.kind, &answer))
+                Ok(wire::encode_answer::<VoteRequest>(call.kind, &answer.into()))
             }
             wire::TRANSFER_LEADER => {
-                let rpc: TransferLeaderRequest<TypeConfig> = decode(call)?;
+                let rpc: TransferLeaderRequest = decode(call)?;
                 of(call.from, rpc.from_leader(), true)?;
                 let answer =
-                    self.group.handle_transfer_leader(rpc).await.map_err(|error| error.to_string())?;
-                Ok(wire::encode_answer::<TransferLeaderRequest<TypeConfig>>(call.kind, &answer))
+                    self.group.handle_transfer_leader(rpc.into()).await.map_err(|error| error.to_string())?;
+                Ok(wire::encode_answer::<TransferLeaderRequest>(call.kind, &answer.map_err(Into::into)))
             }
             wire::SNAPSHOT_CHUNK => {
                 let chunk: Chunk = decode(call)?;
@@ -198,11 +205,7 @@ impl RaftServer {
     }
 
     /// Stops this node if the leader lacks an entry that it knows as committed. A deposed leader may well lack one.
-    async fn check_history(
-        &self,
-        from: NodeId,
-        rpc: &AppendEntriesRequest<TypeConfig>,
-    ) -> Result<(), String> {
+    async fn check_history(&self, from: NodeId, rpc: &AppendEntriesRequest) -> Result<(), String> {
         let Some(committed) = self.log.committed().filter(|_| self.log.vote() <= Some(rpc.vote)) else {
             return Ok(());
         };
@@ -222,7 +225,7 @@ impl RaftServer {
     /// Delays the answer after many log conflicts in a row, so that a leader cannot retry in a tight loop. A leader
     /// normally finds the last common entry in a few steps. But a leader of release 0.1.1 retries
     /// forever if this node's log has lost entries.
-    async fn slow_conflicts_down(&self, answer: &AppendEntriesResponse<TypeConfig>) {
+    async fn slow_conflicts_down(&self, answer: &AppendEntriesResponse) {
         match answer {
             AppendEntriesResponse::Conflict => self.conflicts.set(self.conflicts.get().saturating_add(1)),
             _ => self.conflicts.set(0),
@@ -305,13 +308,13 @@ impl RaftServer {
         if !is_deposed && diverged::is_missing_in(&content.machine, &self.shared.machine.borrow()) {
             return ChunkAnswer::Failed(self.refuse_history(from).await);
         }
-        let snapshot = Snapshot { meta: content.machine.meta(), snapshot: file.clone() };
+        let snapshot = Snapshot { meta: content.machine.meta().into(), snapshot: file.clone() };
         // The slot stays locked, so no other snapshot is received until
         // openraft has installed this one or found it unnecessary.
-        match self.group.install_full_snapshot(chunk.vote, snapshot).await {
+        match self.group.install_full_snapshot(chunk.vote.into(), snapshot).await {
             Ok(answer) => {
-                slot.finish(from, chunk.transfer, chunk.vote, answer.vote);
-                ChunkAnswer::Done(answer.vote)
+                slot.finish(from, chunk.transfer, chunk.vote, answer.vote.into());
+                ChunkAnswer::Done(answer.vote.into())
             }
             Err(error) => ChunkAnswer::Failed(error.to_string()),
         }
@@ -376,7 +379,7 @@ fn of(from: NodeId, vote: &Vote, committed: bool) -> Result<(), String> {
     }
 }
 
-fn check_append(rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), String> {
+fn check_append(rpc: &AppendEntriesRequest) -> Result<(), String> {
     let mut before = rpc.prev_log_id;
     for entry in &rpc.entries {
         let follows = before.is_none_or(|before| {

@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::{Stream, StreamExt as _};
-use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
+use openraft::storage::{EntryResponder, Snapshot};
+use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use tokio::sync::{Mutex, Notify};
 
 use super::RaftError;
@@ -23,7 +24,7 @@ use super::older_copy::ProposalTagger;
 use super::owner::{OwnerEvent, SnapshotState, StateOwner};
 use super::snapshot::{self, SnapshotContent, SnapshotFile};
 use super::stop::StopFlag;
-use super::types::{LogId, SnapshotMeta, StoredMembership, Tag, TypeConfig};
+use super::types::{EntryPayload, LogEntry, LogId, StoredMembership, Tag, TypeConfig};
 use highwater_control::ProposalId;
 
 /// A snapshot is due once this many bytes of entries have been applied, regardless of the entry count.
@@ -35,7 +36,7 @@ const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 pub const REPLACED_BY_SNAPSHOT: &str =
     "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
 
-pub(super) type WholeSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
+pub(super) type WholeSnapshot = SnapshotOf<TypeConfig, SnapshotFile>;
 
 /// State that the state machine shares with the rest of the Raft driver, on the same thread.
 pub(super) struct RaftShared {
@@ -137,25 +138,21 @@ impl StateMachineAdapter {
     pub fn new(shared: Rc<RaftShared>) -> Self {
         Self { shared, bytes: 0 }
     }
-}
 
-impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
-    type SnapshotData = SnapshotFile;
-    type SnapshotBuilder = SnapshotFileBuilder;
-
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+    pub fn applied_state(&self) -> (Option<LogId>, StoredMembership) {
         let machine = self.shared.machine.borrow();
-        Ok((machine.applied, machine.membership.clone()))
+        (machine.applied, machine.membership.clone())
     }
 
-    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    pub async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin,
     {
         let (mut applied, mut duplicates) = (0, 0);
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            if let openraft::EntryPayload::Normal(payload) = &entry.payload {
+            let entry = LogEntry::from(entry);
+            if let EntryPayload::Normal(payload) = &entry.payload {
                 self.bytes += payload.bytes();
             }
             let outcome = self.shared.machine.borrow_mut().apply(&entry);
@@ -186,14 +183,18 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> SnapshotFileBuilder {
+    pub async fn snapshot_builder(&mut self) -> SnapshotFileBuilder {
         self.bytes = 0;
         let machine = self.shared.machine.borrow().clone();
         let state = self.shared.owner.request_state(machine.revision).await;
         SnapshotFileBuilder { shared: Rc::clone(&self.shared), machine, state: Some(state) }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> Result<(), io::Error> {
+    pub async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        file: SnapshotFile,
+    ) -> Result<(), io::Error> {
         let (folder, received) = (Arc::clone(&self.shared.folder), file.clone());
         let mut file = match &file.content {
             Some(_) => file,
@@ -204,7 +205,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         let content = file.content.take().expect("what was received was read");
         let SnapshotContent { machine, state } = Arc::unwrap_or_clone(content);
         let revision = machine.revision;
-        if machine.meta() != *meta {
+        if SnapshotMetaOf::<TypeConfig>::from(machine.meta()) != *meta {
             return Err(io::Error::other("a snapshot covers another part of the log than announced"));
         }
         if let Err(error) = self.shared.incarnation.check_all(&machine) {
@@ -235,8 +236,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<WholeSnapshot>, io::Error> {
-        Ok(self.shared.current.lock().await.clone())
+    pub async fn current_snapshot(&self) -> Option<WholeSnapshot> {
+        self.shared.current.lock().await.clone()
     }
 }
 
@@ -247,16 +248,14 @@ pub(super) struct SnapshotFileBuilder {
     state: Option<LocalBoxFuture<'static, io::Result<SnapshotState>>>,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for SnapshotFileBuilder {
-    type SnapshotData = SnapshotFile;
-
-    async fn build_snapshot(&mut self) -> Result<WholeSnapshot, io::Error> {
+impl SnapshotFileBuilder {
+    pub async fn build(&mut self) -> Result<WholeSnapshot, io::Error> {
         let state = self.state.take().expect("a builder builds once").await?;
         state.check(self.machine.revision).map_err(io::Error::other)?;
         let (folder, machine) = (Arc::clone(&self.shared.folder), self.machine.clone());
         let build = move || snapshot::build(&*folder, &machine, &state);
         let file = retry_while_disk_full(&self.shared.workers, build).await?;
-        let built = Snapshot { meta: self.machine.meta(), snapshot: file };
+        let built = Snapshot { meta: self.machine.meta().into(), snapshot: file };
         self.shared.install_built_snapshot(&built).await?;
         self.shared.counters.count(|stats| stats.snapshots_built += 1);
         Ok(built)

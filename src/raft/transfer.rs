@@ -1,7 +1,7 @@
 //! Transfers the Raft leadership to another voter (Ongaro's dissertation, section 3.10).
 //!
 //! This code runs on the control core. It must not start the transfer through openraft. An openraft leader that starts
-//! a transfer sends no heartbeats and accepts no writes for the rest of the term, even if the target never takes over.
+//! a transfer accepts no writes for the rest of the term, and needs a new election if the target never takes over.
 //! Instead, this module sends the transfer request itself and blocks new entries for a bounded time. The leader keeps
 //! leading until it sees a higher term.
 
@@ -11,11 +11,10 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::types::{TypeConfig, raft_id};
-use super::wire::{self, TRANSFER_LEADER};
+use super::types::raft_id;
+use super::wire::{self, TRANSFER_LEADER, TransferLeaderRequest};
 use super::{AdminError, Raft};
 use crate::network::AnyNetwork;
 use highwater_net::{CallError, Class};
@@ -23,11 +22,9 @@ use highwater_net::{CallError, Class};
 /// Polling interval while waiting for a new leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-type LeaderTransferBody = TransferLeaderRequest<TypeConfig>;
-
 /// A function that asks a node to start an election immediately.
 pub(super) type LeaderTransferFn =
-    Box<dyn Fn(NodeId, &LeaderTransferBody) -> LocalBoxFuture<'static, Result<Bytes, CallError>>>;
+    Box<dyn Fn(NodeId, &TransferLeaderRequest) -> LocalBoxFuture<'static, Result<Bytes, CallError>>>;
 
 pub(super) fn request_over(net: AnyNetwork, deadline: Duration) -> LeaderTransferFn {
     Box::new(move |to, body| {
@@ -103,10 +100,10 @@ impl Raft {
             let metrics = self.0.group.metrics();
             let metrics = metrics.borrow_watched();
             let matched = metrics.replication.as_ref().and_then(|all| *all.get(&raft_id(to))?);
-            LeaderTransferBody::new(metrics.vote, raft_id(to), matched)
+            TransferLeaderRequest::new(metrics.vote.into(), raft_id(to), matched.map(Into::into))
         };
         let answer = (self.0.request_transfer)(to, &body).await;
-        match answer.map(|bytes| wire::decode_answer::<LeaderTransferBody>(TRANSFER_LEADER, &bytes)) {
+        match answer.map(|bytes| wire::decode_answer::<TransferLeaderRequest>(TRANSFER_LEADER, &bytes)) {
             Ok(Ok(Err(_))) => Err(AdminError::NotReady(to)),
             _ => Ok(()),
         }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
+use openraft::{OptionalSend, OptionalSync};
 use tokio::sync::Notify;
 
 /// A watch channel that wakes its receivers in the order in which they began to wait.
@@ -97,11 +98,11 @@ impl<T> Drop for FairReceiver<T> {
 }
 
 impl Watch for FairWatch {
-    type Sender<T> = FairSender<T>;
-    type Receiver<T> = FairReceiver<T>;
-    type Ref<'a, T: 'a> = RwLockReadGuard<'a, T>;
+    type Sender<T: OptionalSend + OptionalSync> = FairSender<T>;
+    type Receiver<T: OptionalSend + OptionalSync> = FairReceiver<T>;
+    type Ref<'a, T: OptionalSend + 'a> = RwLockReadGuard<'a, T>;
 
-    fn channel<T>(init: T) -> (FairSender<T>, FairReceiver<T>) {
+    fn channel<T: OptionalSend + OptionalSync>(init: T) -> (FairSender<T>, FairReceiver<T>) {
         let shared = Arc::new(WatchShared {
             value: RwLock::new(init),
             version: AtomicU64::new(0),
@@ -114,7 +115,7 @@ impl Watch for FairWatch {
     }
 }
 
-impl<T> WatchSender<FairWatch, T> for FairSender<T> {
+impl<T: OptionalSend + OptionalSync> WatchSender<FairWatch, T> for FairSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         if self.0.receivers.load(Ordering::Acquire) == 0 {
             return Err(SendError(value));
@@ -139,7 +140,7 @@ impl<T> WatchSender<FairWatch, T> for FairSender<T> {
     }
 }
 
-impl<T> WatchReceiver<FairWatch, T> for FairReceiver<T> {
+impl<T: OptionalSend + OptionalSync> WatchReceiver<FairWatch, T> for FairReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
             // Created before the version is read, so that no change between the two is missed.

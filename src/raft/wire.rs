@@ -6,19 +6,16 @@
 //! Bodies are encoded with postcard, in an envelope with a checksum. The choice of encoding hardly affects speed,
 //! because an append consists mostly of opaque entry bytes.
 
+use std::borrow::Borrow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_shards::ids::NodeId;
-pub use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
-};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::types::{LogId, Payload, TypeConfig, Vote};
+use super::types::{LogEntry, LogId, Payload, TypeConfig, Vote, display_as_debug};
 use highwater_metadata::envelope::{self, EnvelopeError, Schema};
 
 /// Call kind of AppendEntries, from a leader to a follower.
@@ -55,20 +52,173 @@ pub trait Body: Serialize + DeserializeOwned {
     type Answer: Serialize + DeserializeOwned;
 }
 
-impl Body for AppendEntriesRequest<TypeConfig> {
+/// Gives some messages the type parameter with which released programs name them. It is always [`TypeConfig`].
+#[doc(hidden)]
+pub trait MessageTypes {
+    type Vote;
+}
+
+impl MessageTypes for TypeConfig {
+    type Vote = Vote;
+}
+
+/// A leader's entries for a member. A request without entries is a heartbeat.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AppendEntriesRequest<C: MessageTypes = TypeConfig> {
+    /// The sender's Raft vote, which names its term and shows that it was elected leader.
+    pub vote: C::Vote,
+    /// The entry before `entries`, which the member must have. It is `None` at the start of the log.
+    pub prev_log_id: Option<LogId>,
+    /// Consecutive entries.
+    pub entries: Vec<LogEntry>,
+    /// The last entry that the leader knows to be committed.
+    pub leader_commit: Option<LogId>,
+}
+
+impl AppendEntriesRequest {
+    /// Returns the entry up to which a member that accepts the request has the leader's log.
+    pub(super) fn last_log_id(&self) -> Option<LogId> {
+        self.entries.last().map(|entry| entry.log_id).or(self.prev_log_id)
+    }
+}
+
+impl Body for AppendEntriesRequest {
     const NAME: &'static str = "append";
-    type Answer = AppendEntriesResponse<TypeConfig>;
+    type Answer = AppendEntriesResponse;
 }
 
-impl Body for VoteRequest<TypeConfig> {
+/// A member's answer to an [`AppendEntriesRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AppendEntriesResponse<C: MessageTypes = TypeConfig> {
+    /// The entries are durable.
+    Success,
+    /// Only the entries up to this one were accepted. No node sends this answer.
+    PartialSuccess(Option<LogId>),
+    /// The member lacks the entry before the sent ones.
+    Conflict,
+    /// The sender's leadership is stale. The field is the member's vote.
+    HigherVote(C::Vote),
+}
+
+impl AppendEntriesResponse {
+    /// Whether the entries are durable.
+    pub fn is_success(&self) -> bool {
+        matches!(self, Self::Success)
+    }
+
+    /// Whether the member lacks the entry before the sent ones.
+    pub fn is_conflict(&self) -> bool {
+        matches!(self, Self::Conflict)
+    }
+}
+
+/// A candidate's request for a vote or a pre-vote.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VoteRequest<C: MessageTypes = TypeConfig> {
+    /// The vote that the candidate asks for.
+    pub vote: C::Vote,
+    /// The last entry of the candidate's log.
+    pub last_log_id: Option<LogId>,
+    /// Whether the leader has asked for this election, so that its lease does not prevent it.
+    pub leadership_transfer: bool,
+}
+
+impl VoteRequest {
+    /// Returns a request that respects the leader's lease.
+    pub fn new(vote: Vote, last_log_id: Option<LogId>) -> Self {
+        Self { vote, last_log_id, leadership_transfer: false }
+    }
+}
+
+impl Body for VoteRequest {
     const NAME: &'static str = "vote";
-    type Answer = VoteResponse<TypeConfig>;
+    type Answer = VoteResponse;
 }
 
-impl Body for TransferLeaderRequest<TypeConfig> {
-    const NAME: &'static str = "leader transfer";
-    type Answer = TransferLeaderResponse<TypeConfig>;
+/// A voter's answer to a [`VoteRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VoteResponse<C: MessageTypes = TypeConfig> {
+    /// The voter's vote after it has handled the request.
+    pub vote: C::Vote,
+    /// Whether the voter grants the request.
+    pub vote_granted: bool,
+    /// The last entry of the voter's log.
+    pub last_log_id: Option<LogId>,
 }
+
+impl VoteResponse {
+    /// Returns the answer of a voter that has this vote and this last entry.
+    pub fn new(vote: impl Borrow<Vote>, last_log_id: Option<LogId>, vote_granted: bool) -> Self {
+        Self { vote: *vote.borrow(), vote_granted, last_log_id }
+    }
+
+    /// Whether the voter's vote is the one that a candidate has asked for.
+    pub fn is_granted_to(&self, candidate: &Vote) -> bool {
+        self.vote == *candidate
+    }
+}
+
+/// A leader's request that a voter starts an election at once.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TransferLeaderRequest<C: MessageTypes = TypeConfig> {
+    from_leader: C::Vote,
+    to_node_id: u64,
+    last_log_id: Option<LogId>,
+}
+
+impl TransferLeaderRequest {
+    /// Returns the request of the leader with the vote `from_leader`.
+    pub fn new(from_leader: Vote, to_node_id: u64, last_log_id: Option<LogId>) -> Self {
+        Self { from_leader, to_node_id, last_log_id }
+    }
+
+    /// Returns the leader's vote.
+    pub fn from_leader(&self) -> &Vote {
+        &self.from_leader
+    }
+
+    /// Returns the voter that is to lead.
+    pub fn to_node_id(&self) -> &u64 {
+        &self.to_node_id
+    }
+
+    /// Returns the entry that must be durable on that voter first.
+    pub fn last_log_id(&self) -> Option<&LogId> {
+        self.last_log_id.as_ref()
+    }
+}
+
+impl Body for TransferLeaderRequest {
+    const NAME: &'static str = "leader transfer";
+    type Answer = TransferLeaderResponse;
+}
+
+/// A voter's answer to a [`TransferLeaderRequest`].
+pub type TransferLeaderResponse<C = TypeConfig> = Result<(), TransferLeaderError<C>>;
+
+/// Why a voter refuses a [`TransferLeaderRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TransferLeaderError<C: MessageTypes = TypeConfig> {
+    /// The voter does not follow the sender.
+    VoteChanged {
+        /// The vote in the request.
+        expected: C::Vote,
+        /// The voter's vote.
+        actual: Vote,
+    },
+    /// The voter lacks entries.
+    LogNotFlushed {
+        /// The entry in the request.
+        expected: Option<LogId>,
+        /// The voter's last durable entry.
+        actual: Option<LogId>,
+    },
+}
+
+impl std::error::Error for TransferLeaderError {}
+
+display_as_debug!(AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse);
+display_as_debug!(TransferLeaderRequest, TransferLeaderError);
 
 impl Body for Chunk {
     const NAME: &'static str = "snapshot chunk";
@@ -204,38 +354,17 @@ pub fn decode_answer<B: Body>(kind: u16, bytes: &[u8]) -> Result<B::Answer, Enve
 
 #[cfg(test)]
 mod tests {
-    use super::super::types::{EntryPayload, LogEntry};
     use super::*;
 
-    #[track_caller]
-    fn is<T: Serialize + DeserializeOwned>(value: T, bytes: &[u8]) {
-        assert_eq!(postcard::to_stdvec(&value).unwrap(), bytes);
-        assert_eq!(postcard::to_stdvec(&postcard::from_bytes::<T>(bytes).unwrap()).unwrap(), bytes);
-    }
-
-    /// Released nodes send and expect these bytes, whichever version of openraft defines the types.
+    /// `tests/released/raft.rs` has the bytes of the public messages.
     #[test]
-    fn the_messages_of_openraft_keep_their_bytes() {
-        type Appended = AppendEntriesResponse<TypeConfig>;
-        let (vote, id) = (Vote::new_committed(7, 2), LogId::new_term_index(6, 9));
-        let entries = vec![LogEntry { log_id: id, payload: EntryPayload::Blank }];
-        is(
-            AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: None, entries, leader_commit: Some(id) },
-            &[7, 1, 2, 1, 0, 1, 6, 9, 0, 1, 6, 9],
-        );
-        is(Appended::Success, &[0]);
-        is(Appended::Conflict, &[2]);
-        is(Appended::HigherVote(vote), &[3, 7, 1, 2, 1]);
-        is(
-            VoteRequest::<TypeConfig> {
-                vote: Vote::new(8, 3),
-                last_log_id: Some(id),
-                leadership_transfer: true,
-            },
-            &[8, 1, 3, 0, 1, 6, 9, 1],
-        );
-        is(VoteResponse::<TypeConfig>::new(vote, Some(id), false), &[7, 1, 2, 1, 0, 1, 6, 9]);
-        is(TransferLeaderRequest::<TypeConfig>::new(vote, 3, Some(id)), &[7, 1, 2, 1, 3, 1, 6, 9]);
-        is::<TransferLeaderResponse<TypeConfig>>(Ok(()), &[0]);
+    fn a_position_keeps_its_bytes() {
+        let position = MemberPosition {
+            quorum_age: Some(Duration::new(4, 5)),
+            active: Some([NodeId(1)].into()),
+            given_up: [NodeId(3)].into(),
+            ..MemberPosition::new(Vote::new_committed(7, 2), Some(LogId::new_term_index(6, 9)))
+        };
+        assert_eq!(postcard::to_stdvec(&position).unwrap(), [7, 1, 2, 1, 1, 6, 9, 1, 4, 5, 1, 1, 1, 1, 3]);
     }
 }

@@ -4,6 +4,8 @@
 
 #![allow(warnings, clippy::all, clippy::disallowed_methods, clippy::disallowed_types, reason = "generated")]
 
+mod raft;
+
 /// Stands for an argument whose type a program cannot name.
 fn any<T>() -> T {
     unreachable!("nothing here is called")

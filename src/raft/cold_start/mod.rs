@@ -17,15 +17,15 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::marks::{self, RareBranch};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::raft::VoteRequest;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::rules::{ColdStart, ColdStartOutcome};
 use super::RaftGroup;
+use super::lease;
 use super::log::LogReader;
-use super::types::{LogId, TypeConfig, Vote, node_id, raft_id};
-use super::wire::{self, Body, MemberPosition, POSITION, PRE_VOTE, PositionRequest};
+use super::types::{LogId, Vote, node_id, raft_id};
+use super::wire::{self, Body, MemberPosition, POSITION, PRE_VOTE, PositionRequest, VoteRequest};
 use crate::network::AnyNetwork;
 use highwater_net::{CallError, Class};
 
@@ -145,12 +145,13 @@ impl VoteGate {
             quorum_age: acked.map(|at| at.into_inner().elapsed()),
             active: state.active.clone(),
             given_up: state.given_up(),
-            ..MemberPosition::new(vote, log.last().max(applied))
+            ..MemberPosition::new(vote.into(), log.last().max(applied))
         })
     }
 }
 
 /// Asks the other voters until the gate can be opened.
+#[derive(Clone)]
 pub(super) struct VoterPoller {
     pub me: NodeId,
     pub gate: Rc<VoteGate>,
@@ -203,6 +204,26 @@ impl VoterPoller {
             let _ = timeout(wait.wait, self.catch_up(&mut start, began)).await;
             self.gate.open();
         })
+    }
+
+    /// Ends the lease that openraft grants to the stored vote's leader at each start, if that node no longer leads.
+    /// Otherwise a group whose members all restart would first wait for the whole `lease`.
+    pub async fn end_stale_lease(self, lease: Duration) {
+        let Some(vote) = self.log.vote().filter(|vote| vote.committed) else { return };
+        let Some(leader) = node_id(vote.leader_id.voted_for).filter(|leader| *leader != self.me) else {
+            return;
+        };
+        let its_vote = async {
+            loop {
+                match self.ask(leader).await {
+                    Some(position) => return position.vote,
+                    None => sleep(self.pause).await,
+                }
+            }
+        };
+        if timeout(lease, its_vote).await.is_ok_and(|its_vote| its_vote != vote) {
+            lease::end(&self.group, vote).await;
+        }
     }
 
     /// Admits only candidates with the best log, until this member has that log itself. The voter that has it is asked
@@ -264,7 +285,7 @@ impl VoterPoller {
         match self.call(node, POSITION, &PositionRequest).await {
             // An older release does not know the call. A pre-vote changes nothing, and its answer has the essentials.
             Err(CallError::Refused(_)) => {
-                let request = VoteRequest::<TypeConfig>::new(Vote::new(0, raft_id(self.me)), None);
+                let request = VoteRequest::new(Vote::new(0, raft_id(self.me)), None);
                 let answer = self.call(node, PRE_VOTE, &request).await.ok()?;
                 Some(MemberPosition::new(answer.vote, answer.last_log_id))
             }
@@ -287,7 +308,8 @@ impl VoterPoller {
         if term > self.term() {
             let (vote, last_log_id) = (Vote::new(term, NOBODY), self.log.last());
             // An error means that the group has ended, which an event reports.
-            let _ = self.group.vote(VoteRequest { vote, last_log_id, leadership_transfer: true }).await;
+            let _ =
+                lease::vote(&self.group, VoteRequest { vote, last_log_id, leadership_transfer: true }).await;
         }
     }
 }

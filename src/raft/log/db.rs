@@ -33,7 +33,7 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::super::types::{DiskId, LogEntry, LogId, Payload, TypeConfig, Vote};
+use super::super::types::{DiskId, EntryPayload, LogEntry, LogId, Payload, Vote};
 use super::journal::{self, RaftJournal};
 use highwater_metadata::envelope::{self, Schema};
 use highwater_store::begin_write;
@@ -68,8 +68,6 @@ pub struct RaftLogFiles {
     /// Size in bytes that is preallocated for the journal (the write-ahead file) when the log is created.
     pub journal_bytes: u64,
 }
-
-type EntryPayload = openraft::type_config::alias::PayloadOf<TypeConfig>;
 
 #[derive(Serialize)]
 struct StoredEntryRef<'a> {
@@ -423,8 +421,8 @@ pub(super) fn weight(entry: &LogEntry) -> usize {
     const FRAME: usize = 32;
     FRAME
         + match &entry.payload {
-            openraft::EntryPayload::Blank => 0,
-            openraft::EntryPayload::Normal(payload) => Payload::bytes(payload),
-            openraft::EntryPayload::Membership(membership) => 64 * (1 + membership.nodes().count()),
+            EntryPayload::Blank => 0,
+            EntryPayload::Normal(payload) => Payload::bytes(payload),
+            EntryPayload::Membership(membership) => 64 * (1 + membership.nodes().count()),
         }
 }

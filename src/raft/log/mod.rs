@@ -15,7 +15,6 @@ mod tests;
 use std::any::Any;
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::rc::Rc;
@@ -25,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::Stream;
 use futures_util::stream::{self, StreamExt as _};
-use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::storage::IOFlushed;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 pub use self::db::RaftLogFiles;
@@ -274,6 +273,11 @@ impl LogReader {
         self.0.state.borrow().last
     }
 
+    /// Returns the id of the last entry that a snapshot has replaced.
+    pub fn purged(&self) -> Option<LogId> {
+        self.0.state.borrow().purged
+    }
+
     /// Returns the id of the last entry that is known to be committed.
     pub fn committed(&self) -> Option<LogId> {
         self.0.state.borrow().committed
@@ -294,8 +298,15 @@ impl LogReader {
         }
     }
 
+    /// Returns the number of the flush that Raft is waiting for, if there is one.
+    pub fn awaited_flush(&self) -> Option<u64> {
+        let progress = &self.0.progress;
+        (progress.waiting.load(Ordering::Acquire) > 0).then(|| progress.flushes.load(Ordering::Relaxed))
+    }
+
     /// Whether the log thread is busy with a write that Raft is waiting for. Returns false while the thread is only
     /// waiting for disk space.
+    #[cfg(test)]
     pub fn is_writing(&self) -> bool {
         let waits_for_space = self.is_full() && !self.0.progress.ends.load(Ordering::Relaxed);
         self.0.progress.waiting.load(Ordering::Acquire) > 0 && !waits_for_space
@@ -309,6 +320,41 @@ impl LogReader {
     /// Whether the disk has no space for the log.
     pub fn is_full(&self) -> bool {
         self.0.progress.full.load(Ordering::Relaxed)
+    }
+
+    /// Reads the entries in pieces, so that applying a long log does not need all of it in memory.
+    pub fn stream(self, range: impl RangeBounds<u64>) -> impl Stream<Item = io::Result<LogEntry>> {
+        let pieces = stream::unfold(Some((self, bounds(&range))), async |state| {
+            let (reader, mut range) = state?;
+            match reader.read(range.clone(), READ_BYTES_MAX).await {
+                Ok(entries) => {
+                    let last = entries.last()?.log_id;
+                    range.start = last.index + 1;
+                    Some((
+                        stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()),
+                        Some((reader, range)),
+                    ))
+                }
+                Err(error) => Some((stream::iter(vec![Err(error)]), None)),
+            }
+        });
+        pieces.flatten()
+    }
+
+    pub async fn read_all(&self, range: impl RangeBounds<u64>) -> io::Result<Vec<LogEntry>> {
+        let mut range = bounds(&range);
+        let mut found = Vec::new();
+        loop {
+            let more = self.read(range.clone(), usize::MAX).await?;
+            let Some(last) = more.last() else { return Ok(found) };
+            range.start = last.log_id.index + 1;
+            found.extend(more);
+        }
+    }
+
+    /// Reads as much from the start of `range` as one message may hold.
+    pub async fn read_some(&self, range: Range<u64>) -> io::Result<Vec<LogEntry>> {
+        self.read(range, READ_BYTES_MAX).await
     }
 }
 
@@ -337,52 +383,6 @@ fn bounds(range: &impl RangeBounds<u64>) -> Range<u64> {
     start..end
 }
 
-impl RaftLogReader<TypeConfig> for LogReader {
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<LogEntry, io::Error>>
-    where
-        RB: RangeBounds<u64> + Clone + Debug,
-    {
-        // Entries are read in pieces, so that applying a long log does not need all of it in memory.
-        let pieces = stream::unfold(Some((self.clone(), bounds(&range))), async |state| {
-            let (reader, mut range) = state?;
-            match reader.read(range.clone(), READ_BYTES_MAX).await {
-                Ok(entries) => {
-                    let last = entries.last()?.log_id;
-                    range.start = last.index + 1;
-                    Some((
-                        stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()),
-                        Some((reader, range)),
-                    ))
-                }
-                Err(error) => Some((stream::iter(vec![Err(error)]), None)),
-            }
-        });
-        Box::pin(pieces.flatten())
-    }
-
-    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug>(
-        &mut self,
-        range: RB,
-    ) -> Result<Vec<LogEntry>, io::Error> {
-        let mut range = bounds(&range);
-        let mut found = Vec::new();
-        loop {
-            let more = self.read(range.clone(), usize::MAX).await?;
-            let Some(last) = more.last() else { return Ok(found) };
-            range.start = last.log_id.index + 1;
-            found.extend(more);
-        }
-    }
-
-    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.vote())
-    }
-
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
-        self.read(start..end, READ_BYTES_MAX).await
-    }
-}
-
 impl LogStore {
     /// Reserves a slot in the log thread's queue, so that enqueuing a write needs no `await`. Cancellation then cannot
     /// separate an in-memory update from its write.
@@ -398,26 +398,8 @@ impl LogStore {
     pub fn reader(&self) -> LogReader {
         self.reader.clone()
     }
-}
 
-#[expect(clippy::disallowed_methods, reason = "driver: measures how long writes wait")]
-fn clock() -> Instant {
-    Instant::now()
-}
-
-impl RaftLogStorage<TypeConfig> for LogStore {
-    type LogReader = LogReader;
-
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let state = self.reader.0.state.borrow();
-        Ok(LogState { last_purged_log_id: state.purged, last_log_id: state.last })
-    }
-
-    async fn get_log_reader(&mut self) -> LogReader {
-        self.reader()
-    }
-
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+    pub async fn save_vote(&self, vote: &Vote) -> Result<(), io::Error> {
         let (done, durable) = oneshot::channel();
         let place = self.place().await?;
         self.reader.0.state.borrow_mut().writes += 1;
@@ -428,7 +410,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+    pub async fn save_committed(&self, committed: Option<LogId>) -> Result<(), io::Error> {
         let place = self.place().await?;
         let mut state = self.reader.0.state.borrow_mut();
         state.writes += 1;
@@ -438,15 +420,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.reader.0.state.borrow().committed)
-    }
-
-    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<TypeConfig>) -> Result<(), io::Error>
-    where
-        I: IntoIterator<Item = LogEntry>,
-    {
-        let entries: Vec<LogEntry> = entries.into_iter().collect();
+    pub async fn append(&self, entries: Vec<LogEntry>, flushed: IOFlushed<TypeConfig>) -> io::Result<()> {
         let place = match self.place().await {
             Ok(place) => place,
             Err(error) => {
@@ -462,7 +436,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
+    pub async fn truncate_after(&self, last: Option<LogId>) -> Result<(), io::Error> {
         let place = self.place().await?;
         self.reader.0.state.borrow_mut().truncate(last);
         let (done, durable) = oneshot::channel();
@@ -473,10 +447,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         durable.await.map_err(io::Error::other)?
     }
 
-    async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
+    pub async fn purge(&self, upto: LogId) -> Result<(), io::Error> {
         let place = self.place().await?;
         self.reader.0.state.borrow_mut().purge(upto);
         place.send(RaftLogWrite::Purge(upto));
         Ok(())
     }
+}
+
+#[expect(clippy::disallowed_methods, reason = "driver: measures how long writes wait")]
+fn clock() -> Instant {
+    Instant::now()
 }

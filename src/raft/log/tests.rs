@@ -8,12 +8,13 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use send_wrapper::SendWrapper;
 use tokio::task::LocalSet;
 
 use super::super::host::{Backend, ThreadWorkers, Workers as _};
 use super::super::older_copy::ProposalTagger;
 use super::super::state::{RaftShared, StateMachineAdapter};
-use super::super::types::Payload;
+use super::super::types::{EntryPayload, Payload};
 use super::super::{Event, applied_state::AppliedState};
 use super::*;
 use highwater_control::Input;
@@ -78,7 +79,7 @@ fn start(disk: &Disks) -> LogStore {
 
 fn entry(term: u64, index: u64) -> LogEntry {
     let bytes = Bytes::from(format!("{term} {index}").repeat(20));
-    let payload = openraft::EntryPayload::Normal(Payload::Probe(bytes));
+    let payload = EntryPayload::Normal(Payload::Probe(bytes));
     LogEntry { log_id: LogId::new_term_index(term, index), payload }
 }
 
@@ -87,7 +88,7 @@ fn signal() -> (IOFlushed<TypeConfig>, oneshot::Receiver<io::Result<()>>) {
     (IOFlushed::signal(sender), receiver)
 }
 
-async fn append(log: &mut LogStore, entries: Vec<LogEntry>) -> oneshot::Receiver<io::Result<()>> {
+async fn append(log: &LogStore, entries: Vec<LogEntry>) -> oneshot::Receiver<io::Result<()>> {
     let (flushed, done) = signal();
     log.append(entries, flushed).await.unwrap();
     done
@@ -99,16 +100,16 @@ fn run(test: impl Future<Output = ()>) {
 }
 
 async fn all(log: &LogStore) -> Vec<LogEntry> {
-    log.reader().try_get_log_entries(..).await.unwrap()
+    log.reader().read_all(..).await.unwrap()
 }
 
 #[test]
 fn entries_are_readable_before_they_are_durable() {
     run(async {
         let disk = Disks::default();
-        let mut log = start(&disk);
+        let log = start(&disk);
         let (durable, entries) = (disk.syncs(), vec![entry(1, 0), entry(1, 1)]);
-        let done = append(&mut log, entries.clone()).await;
+        let done = append(&log, entries.clone()).await;
         // Nothing has waited for the flush yet, so the entries come from memory.
         assert_eq!(all(&log).await, entries);
         done.await.unwrap().unwrap();
@@ -122,11 +123,11 @@ fn a_new_incarnation_goes_on_where_the_last_one_ended() {
         let disk = Disks::default();
         let vote = Vote::new_committed(3, 2);
         {
-            let mut log = start(&disk);
-            append(&mut log, (0..10).map(|index| entry(1, index)).collect()).await.await.unwrap().unwrap();
+            let log = start(&disk);
+            append(&log, (0..10).map(|index| entry(1, index)).collect()).await.await.unwrap().unwrap();
             log.save_vote(&vote).await.unwrap();
             log.truncate_after(Some(LogId::new_term_index(1, 7))).await.unwrap();
-            append(&mut log, vec![entry(3, 8)]).await.await.unwrap().unwrap();
+            append(&log, vec![entry(3, 8)]).await.await.unwrap().unwrap();
             log.purge(LogId::new_term_index(1, 2)).await.unwrap();
             log.save_committed(Some(LogId::new_term_index(1, 6))).await.unwrap();
         }
@@ -135,13 +136,12 @@ fn a_new_incarnation_goes_on_where_the_last_one_ended() {
         assert_eq!(opened.committed(), Some(LogId::new_term_index(1, 6)));
         assert_eq!(opened.purged(), Some(LogId::new_term_index(1, 2)));
         assert!(!opened.is_new());
-        let mut log =
-            opened.start(RaftCounters::default(), |writer| ThreadWorkers.start_log(writer)).unwrap();
+        let log = opened.start(RaftCounters::default(), |writer| ThreadWorkers.start_log(writer)).unwrap();
         let expected: Vec<LogEntry> = (3..8).map(|index| entry(1, index)).chain([entry(3, 8)]).collect();
         assert_eq!(all(&log).await, expected);
         assert_eq!(log.reader().vote(), Some(vote));
-        append(&mut log, vec![entry(3, 9)]).await.await.unwrap().unwrap();
-        assert_eq!(log.reader().try_get_log_entries(8..=9).await.unwrap(), [entry(3, 8), entry(3, 9)]);
+        append(&log, vec![entry(3, 9)]).await.await.unwrap().unwrap();
+        assert_eq!(log.reader().read_all(8..=9).await.unwrap(), [entry(3, 8), entry(3, 9)]);
     });
 }
 
@@ -151,11 +151,11 @@ fn a_new_incarnation_goes_on_where_the_last_one_ended() {
 fn what_was_promised_and_is_damaged_is_refused() {
     run(async {
         let disks = Disks::default();
-        let mut log = start(&disks);
+        let log = start(&disks);
         let entries: Vec<LogEntry> = (0..40).map(|index| entry(1, index)).collect();
         let mut refused = 0;
         for entry in &entries {
-            append(&mut log, vec![entry.clone()]).await.await.unwrap().unwrap();
+            append(&log, vec![entry.clone()]).await.await.unwrap().unwrap();
             let upto = usize::try_from(entry.log_id.index).unwrap() + 1;
             if !upto.is_multiple_of(5) {
                 continue;
@@ -197,7 +197,7 @@ fn a_crash_at_any_write_loses_nothing_that_was_flushed() {
         let mut term = 1;
         for _ in 0..4 {
             run(async {
-                let mut log = start(&disk);
+                let log = start(&disk);
                 let found = all(&log).await;
                 assert!(
                     found.len() >= promised.durable,
@@ -235,7 +235,7 @@ fn a_crash_at_any_write_loses_nothing_that_was_flushed() {
                             let count = 1 + u64::from(random.next_u32() % 20);
                             let new: Vec<LogEntry> = (first..first + count).map(|i| entry(term, i)).collect();
                             promised.entries.extend(new.iter().cloned());
-                            waiting.push((promised.entries.len(), append(&mut log, new).await));
+                            waiting.push((promised.entries.len(), append(&log, new).await));
                         }
                     }
                     if random.next_u32() % 3 == 0 {
@@ -262,10 +262,10 @@ fn a_crash_at_any_write_loses_nothing_that_was_flushed() {
 fn a_full_disk_holds_writes_up_and_another_failure_ends_them() {
     run(async {
         let disk = Disks::default();
-        let mut log = start(&disk);
-        append(&mut log, vec![entry(1, 0)]).await.await.unwrap().unwrap();
+        let log = start(&disk);
+        append(&log, vec![entry(1, 0)]).await.await.unwrap().unwrap();
         disk.fail_writes(Some(io::ErrorKind::StorageFull));
-        let held = append(&mut log, vec![entry(1, 1)]).await;
+        let held = append(&log, vec![entry(1, 1)]).await;
         while !log.reader().is_full() {
             tokio::task::yield_now().await;
         }
@@ -274,10 +274,10 @@ fn a_full_disk_holds_writes_up_and_another_failure_ends_them() {
         held.await.unwrap().unwrap();
         assert!(!log.reader().is_full());
         disk.fail_writes(Some(io::ErrorKind::PermissionDenied));
-        let failed = append(&mut log, vec![entry(1, 2)]).await.await.unwrap();
+        let failed = append(&log, vec![entry(1, 2)]).await.await.unwrap();
         assert!(failed.unwrap_err().to_string().contains("log.redb"));
         disk.fail_writes(None);
-        assert!(append(&mut log, vec![entry(1, 3)]).await.await.unwrap().is_err(), "no promise after that");
+        assert!(append(&log, vec![entry(1, 3)]).await.await.unwrap().is_err(), "no promise after that");
         assert!(log.save_vote(&Vote::new(9, 1)).await.is_err());
         assert_eq!(log.reader().vote(), None);
     });
@@ -287,32 +287,27 @@ fn a_full_disk_holds_writes_up_and_another_failure_ends_them() {
 fn reads_are_bounded_and_long_logs_leave_memory() {
     run(async {
         let disk = Disks::default();
-        let mut log = start(&disk);
+        let log = start(&disk);
         let large = |index: u64| LogEntry {
             log_id: LogId::new_term_index(1, index),
-            payload: openraft::EntryPayload::Normal(Payload::Probe(Bytes::from(vec![index as u8; 300_000]))),
+            payload: EntryPayload::Normal(Payload::Probe(Bytes::from(vec![index as u8; 300_000]))),
         };
         for index in 0..100 {
-            append(&mut log, vec![large(index)]).await.await.unwrap().unwrap();
+            append(&log, vec![large(index)]).await.await.unwrap().unwrap();
         }
         let in_memory = log.reader.0.state.borrow().tail_bytes;
         assert!(in_memory <= TAIL_BYTES_MAX + 300_000, "{in_memory}");
         let start = log.reader.0.state.borrow().tail_start();
         assert!(start > 0, "some are read from the disk");
         for range in [0..100, start - 1..100, start..100, 99..100] {
-            let some = log.reader().limited_get_log_entries(range.start, range.end).await.unwrap();
+            let some = log.reader().read_some(range.clone()).await.unwrap();
             assert_eq!(some.len() as u64, 3.min(range.end - range.start).min(some.len() as u64).max(1));
             assert!(some.len() <= 3 && some[0] == large(range.start));
         }
-        let streamed: Vec<u64> = log
-            .reader()
-            .entries_stream(start - 5..)
-            .await
-            .map(|entry| entry.unwrap().log_id.index)
-            .collect()
-            .await;
+        let streamed: Vec<u64> =
+            log.reader().stream(start - 5..).map(|entry| entry.unwrap().log_id.index).collect().await;
         assert_eq!(streamed, (start - 5..100).collect::<Vec<_>>());
-        assert_eq!(log.reader().try_get_log_entries(..).await.unwrap().len(), 100);
+        assert_eq!(log.reader().read_all(..).await.unwrap().len(), 100);
     });
 }
 
@@ -321,15 +316,15 @@ fn work_that_waits_together_is_flushed_together() {
     run(async {
         let disk = Disks::default();
         let counters = RaftCounters::default();
-        let mut log = open(&disk).start(counters.clone(), |writer| ThreadWorkers.start_log(writer)).unwrap();
+        let log = open(&disk).start(counters.clone(), |writer| ThreadWorkers.start_log(writer)).unwrap();
         // A full disk holds the first write up until the others wait behind it.
         disk.fail_writes(Some(io::ErrorKind::StorageFull));
-        let mut waiting = vec![append(&mut log, vec![entry(1, 0)]).await];
+        let mut waiting = vec![append(&log, vec![entry(1, 0)]).await];
         while !log.reader().is_full() {
             tokio::task::yield_now().await;
         }
         for index in 1..500 {
-            waiting.push(append(&mut log, vec![entry(1, index)]).await);
+            waiting.push(append(&log, vec![entry(1, index)]).await);
         }
         disk.fail_writes(None);
         for done in waiting {
@@ -365,8 +360,11 @@ impl Drop for Folder {
 #[derive(Default)]
 struct Build(AtomicU64);
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, Folder> for Build {
-    async fn build(&self) -> Result<(Folder, LogStore, StateMachineAdapter), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, SendWrapper<LogStore>, SendWrapper<StateMachineAdapter>, Folder> for Build {
+    async fn build(
+        &self,
+    ) -> Result<(Folder, SendWrapper<LogStore>, SendWrapper<StateMachineAdapter>), StorageError<TypeConfig>>
+    {
         let number = self.0.fetch_add(1, Ordering::Relaxed);
         let folder = std::env::temp_dir().join(format!("highwater-suite-{}-{number}", std::process::id()));
         // A killed test process with the same id may have left it.
@@ -382,7 +380,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, Folder> for Build {
             ProposalTagger::new(NodeId(1), 1, 0),
             None,
         );
-        Ok((Folder(folder), start(&Disks::default()), StateMachineAdapter::new(Rc::new(shared))))
+        let machine = StateMachineAdapter::new(Rc::new(shared));
+        Ok((Folder(folder), SendWrapper::new(start(&Disks::default())), SendWrapper::new(machine)))
     }
 }
 

@@ -82,6 +82,8 @@ pub(super) struct LogWriterProgress {
     pub written: AtomicU64,
     /// Number of unfinished writes for which openraft awaits a confirmation of durability.
     pub waiting: AtomicU64,
+    /// Number of batches that have been answered.
+    pub flushes: AtomicU64,
     /// Whether the most recent write attempt failed because the disk was full.
     pub full: AtomicBool,
     /// Set when the node shuts down. From then on, a write to a full disk is dropped instead of retried.
@@ -273,6 +275,7 @@ impl LogWriter {
                 RaftLogWrite::Purge(_) | RaftLogWrite::Committed(_) | RaftLogWrite::FlushCommitted(_) => {}
             }
         }
+        self.progress.flushes.fetch_add(1, Ordering::Relaxed);
         self.progress.waiting.fetch_sub(waited, Ordering::Release);
     }
 }

@@ -378,13 +378,14 @@ async fn respond_with_members(raft: Raft, call: Incoming) {
 async fn follow_members(raft: Raft, peers: Peers) {
     let mut metrics = raft.0.group.server_metrics();
     loop {
-        for (id, member) in metrics.borrow_and_update().membership_config.nodes() {
+        let known = metrics.borrow_and_update().membership_config.clone();
+        for (id, member) in known.nodes() {
             if let (Some(node), Some(at)) = (node_id(*id), HostPort::parse(&member.cluster_addr)) {
                 peers.set_peer(node, (&at).into());
                 peers.set_disk(node, member.disk);
             }
         }
-        if metrics.changed().await.is_err() {
+        if metrics.wait_until(|now| now.membership_config != known).await.is_err() {
             return;
         }
     }

@@ -35,6 +35,45 @@ fn nodes_that_took_the_ids_of_voters_do_not_elect_each_other() {
 }
 
 #[test]
+fn even_one_voter_leaves_through_joint_consensus() {
+    run(async || {
+        let mut world = World::of_three(22).await;
+        let leader = world.leader().await;
+        world.commit(leader, &register()).await;
+        let [leaves, stays] = world.others(leader)[..] else { unreachable!() };
+        world.cut_both(leader, leaves);
+        world.cut_both(leader, stays);
+        let raft = world.raft(leader).clone();
+        assert!(tokio::time::timeout(Duration::from_millis(100), raft.demote(leaves)).await.is_err());
+        assert!(raft.status().is_joint && raft.status().voters.contains(&leaves), "{:?}", raft.status());
+        world.heal_all();
+        world.end().await;
+    });
+}
+
+#[test]
+fn members_that_all_restart_do_not_wait_for_the_lease_of_their_last_leader() {
+    run(async || {
+        let mut world = World::of_three(23).await;
+        let leader = world.leader().await;
+        world.commit(leader, &register()).await;
+        let term = world.raft(leader).status().term;
+        for node in [A, B, C] {
+            world.kill(node).await;
+        }
+        for node in [A, B, C] {
+            world.start(node).await;
+        }
+        let (started, follower) = (Instant::now(), world.others(leader)[0]);
+        sleep(world.config.election_min / 2).await;
+        world.raft(follower).0.group.trigger().elect(true).await.unwrap();
+        world.until("a new term", |world| world.raft(follower).status().term > term).await;
+        assert!(started.elapsed() < world.config.election_max, "{:?}", started.elapsed());
+        world.end().await;
+    });
+}
+
+#[test]
 fn leadership_moves_where_it_is_told() {
     run(async || {
         let mut world = World::of_three(8).await;
@@ -283,19 +322,19 @@ fn a_node_that_speaks_for_another_is_refused() {
             world.raft(follower).on_call(call);
             answer.await.unwrap().map(drop)
         };
-        let vote = |node: NodeId, term: u64| openraft::raft::VoteRequest::<TypeConfig> {
+        let vote = |node: NodeId, term: u64| wire::VoteRequest::<TypeConfig> {
             vote: Vote::new(term, raft_id(node)),
             last_log_id: None,
             leadership_transfer: true,
         };
         let forged = ask(A, VOTE, wire::encode(VOTE, &vote(B, term + 9))).await.unwrap_err();
         assert!(forged.contains("node 1 sent a vote of node 2"), "{forged}");
-        let append = |node: NodeId, first: u64| openraft::raft::AppendEntriesRequest::<TypeConfig> {
+        let append = |node: NodeId, first: u64| wire::AppendEntriesRequest::<TypeConfig> {
             vote: Vote::new_committed(term + 9, raft_id(node)),
             prev_log_id: None,
             entries: vec![types::LogEntry {
                 log_id: types::LogId::new_term_index(1, first),
-                payload: openraft::EntryPayload::Blank,
+                payload: types::EntryPayload::Blank,
             }],
             leader_commit: None,
         };

@@ -1,7 +1,10 @@
-//! The types that openraft works with, and the entries of the Raft log.
+//! The entries of the Raft log, votes and memberships.
 //!
 //! These types are written to disk and sent over the network. To keep their encoding compatible, add new variants and
-//! fields only at the end.
+//! fields only at the end. openraft's own types are never encoded, so its version has no influence on the bytes.
+
+mod ids;
+mod membership;
 
 use std::fmt;
 
@@ -9,7 +12,23 @@ use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
+pub use self::ids::{CommittedLeaderId, LeaderId, LogId, Vote};
+pub use self::membership::{Member, Membership, SnapshotMeta, StoredMembership};
 pub use highwater_metadata::image::DiskId;
+
+/// Implements `Display` as `Debug`, for types that released programs may print with either.
+macro_rules! display_as_debug {
+    ($($name:ty),*) => {$(
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                std::fmt::Debug::fmt(self, f)
+            }
+        }
+    )*};
+}
+pub(super) use display_as_debug;
+
+display_as_debug!(Membership, StoredMembership, SnapshotMeta);
 
 openraft::declare_raft_types!(
     /// The openraft type configuration for the cluster's single Raft group. It allows at most one leader per term, so
@@ -23,26 +42,51 @@ openraft::declare_raft_types!(
         AsyncRuntime = super::runtime::SeededRuntime,
 );
 
-/// The term and index that identify a log entry.
-pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
-/// A term, the candidate voted for in that term, and whether a majority granted the vote.
-pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
-pub use openraft::EntryPayload;
+/// An entry of the Raft log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LogEntry {
+    /// The entry's term and index.
+    pub log_id: LogId,
+    /// What the entry holds.
+    pub payload: EntryPayload,
+}
 
-/// An entry of the Raft log: a [`Payload`], a membership change, or a new leader's blank entry.
-pub type LogEntry = openraft::type_config::alias::EntryOf<TypeConfig>;
-/// The voters and learners, with the id of the log entry that set them.
-pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
-/// Describes a snapshot: the last log entry that it covers, and the membership at that entry.
-pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+impl fmt::Display for LogEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.log_id, self.payload)
+    }
+}
 
-/// A member of the Raft group, as the group's membership stores it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Member {
-    /// The id of the data directory that the node had when it joined.
-    pub disk: DiskId,
-    /// Address at which other nodes reach the member, as host:port.
-    pub cluster_addr: String,
+/// What an entry of the Raft log holds. Released programs name the parameters, which always have their defaults.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum EntryPayload<Data = Payload, Id: Ord = u64, Node = Member> {
+    /// A new leader's first entry.
+    Blank,
+    /// A proposal.
+    Normal(Data),
+    /// The voters and learners from this entry on.
+    Membership(Membership<Id, Node>),
+}
+
+impl EntryPayload {
+    /// Returns the name of the variant.
+    pub fn type_str(&self) -> &'static str {
+        match self {
+            Self::Blank => "Blank",
+            Self::Normal(_) => "Normal",
+            Self::Membership(_) => "Membership",
+        }
+    }
+}
+
+impl fmt::Display for EntryPayload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Blank => f.write_str("blank"),
+            Self::Normal(payload) => write!(f, "normal:{payload}"),
+            Self::Membership(membership) => write!(f, "membership:{membership}"),
+        }
+    }
 }
 
 /// Identifies a proposal, so that it is applied only once even if it is in the log twice.
