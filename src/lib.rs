@@ -33,6 +33,8 @@
 //! lists them under "Cargo features".
 //!
 //! With `tls`, make [`Wiping`] your global allocator. It erases the keys that TLS libraries leave in freed memory.
+//! The feature also enables rustls's provider `ring`. If your program has `aws-lc-rs` too, call `install_default` on one of
+//! them at the start of `main`. Otherwise your own `rustls::ClientConfig::builder()` panics.
 
 #[cfg(any(test, doctest))]
 mod manual;

@@ -15,7 +15,12 @@ import subprocess
 import tempfile
 
 from confluent_kafka import KafkaException
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from confluent_kafka.admin import (
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+)
 from nodes import Nodes, wait_for
 
 TOPIC = "mixed"
@@ -80,6 +85,8 @@ def replace_third(nodes, leader, binary):
     third = nodes[3]
     # On a starved machine, another node may be elected meanwhile.
     for _ in range(5):
+        # The cluster gives up a node's records only if other replicas are in sync.
+        wait_for("all replicas in sync", lambda: run(nodes[leader], "cluster", "wait"))
         lead(nodes, leader)
         sent = metric(nodes[leader], "snapshots_sent_total")
         third.kill()
@@ -100,7 +107,8 @@ def check(nodes, old, new):
     for number, binary in enumerate((old, new, old), 1):
         nodes.launch(number, binary, SETTINGS)
     nodes.wait_until_ready()
-    wait_for("the topic", lambda: run(nodes[1], "topic", "create", TOPIC) or run(nodes[1], "topic", "describe", TOPIC))
+    create = ("topic", "create", TOPIC, "--replication-factor", "3")
+    wait_for("the topic", lambda: run(nodes[1], *create) or run(nodes[1], "topic", "describe", TOPIC))
     outgrow_logs(nodes)
     for leader, version, other in (1, "an old", new), (2, "a new", old):
         lose_leader(nodes, leader)
