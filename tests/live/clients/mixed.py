@@ -54,15 +54,16 @@ def replicate(nodes):
 def outgrow_logs(nodes):
     admin = AdminClient({"bootstrap.servers": f"127.0.0.1:{nodes[1].client}"})
 
-    def have_purged():
+    def have_snapshots(index):
         for _ in range(50):
             entry = ConfigEntry("retention.ms", str(next(RETENTIONS)), incremental_operation=AlterConfigOpType.SET)
             (done,) = admin.incremental_alter_configs([ConfigResource("topic", TOPIC, incremental_configs=[entry])]).values()
             with contextlib.suppress(KafkaException):
                 done.result()
-        return all(metric(node, "snapshot_index") >= PURGED_AT for node in nodes.values())
+        return all(metric(node, "snapshot_index") >= index for node in nodes.values())
 
-    wait_for("the logs to be purged", have_purged)
+    for index in range(0, PURGED_AT + 1, 80):
+        wait_for(f"snapshots at entry {index}", lambda index=index: have_snapshots(index))
 
 
 def lead(nodes, number):
