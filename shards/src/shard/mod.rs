@@ -309,7 +309,7 @@ impl<F: Front> Shard<F> {
     /// before the shard's first input.
     #[must_use]
     pub fn with_producer_expiry(mut self, idle: Duration) -> Self {
-        self.replicas.partitions.producer_expiry = idle;
+        self.replicas.core.partitions.producer_expiry = idle;
         self
     }
 
@@ -341,7 +341,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_repair(mut self, scrub_every: Option<Duration>) -> Self {
-        self.replicas.storage.repair(scrub_every);
+        self.replicas.core.storage.repair(scrub_every);
         self
     }
 
@@ -349,8 +349,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_fairness(mut self, fairness: Fairness) -> Self {
-        self.replicas.flow_rates.fairness = fairness;
-        fairness.disk_window_bytes.into_iter().for_each(|bytes| self.replicas.set_disk_window(bytes));
+        self.replicas.pacing.set_fairness(fairness);
         self
     }
 
@@ -358,7 +357,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_homes(mut self, homes: Arc<ShardPlacements>) -> Self {
-        self.replicas.storage.set_homes(homes);
+        self.replicas.core.storage.set_homes(homes);
         self
     }
 
@@ -366,7 +365,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_budgets(mut self, budgets: &Budgets) -> Self {
-        self.replicas.storage.share(budgets);
+        self.replicas.core.storage.share(budgets);
         self.replication.share_catch_up_pacer(budgets.catch_up.clone());
         self
     }
@@ -375,7 +374,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_space(mut self, space: &DiskSpace) -> Self {
-        self.replicas.storage.set_space(space);
+        self.replicas.core.storage.set_space(space);
         self
     }
 
@@ -383,7 +382,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_moves(mut self, of_partitions: bool, of_clients: bool) -> Self {
-        (self.replicas.usage.is_measured, self.clients.may_move) = (of_partitions, of_clients);
+        (self.replicas.core.usage.is_measured, self.clients.may_move) = (of_partitions, of_clients);
         self
     }
 
@@ -409,19 +408,24 @@ impl<F: Front> Shard<F> {
     }
 
     fn set_now(&mut self, now: Instant) {
-        self.replicas.now = now;
+        self.replicas.core.now = now;
         self.replication.set_now(now);
     }
 
     fn set_view(&mut self, view: F::View) {
-        self.front.on_view(self.replicas.now, &view);
+        self.front.on_view(self.replicas.core.now, &view);
         self.replication.set_throttles(self.front.throttles(&view));
         if let Some(idle) = (self.agreed_producer_expiry)(&view) {
-            self.replicas.partitions.set_producer_expiry(idle);
+            self.replicas.core.partitions.set_producer_expiry(idle);
         }
-        self.replicas.topics = Some(Box::new(ViewTopics::<F>(view.clone(), self.histories.of, self.copies)));
+        self.replicas.core.topics =
+            Some(Box::new(ViewTopics::<F>(view.clone(), self.histories.of, self.copies)));
         for partition in self.view.iter().flat_map(|old| (self.histories.changed)(old, &view)) {
-            self.replicas.slot(partition).into_iter().for_each(|slot| self.replicas.learn_history(slot));
+            self.replicas
+                .core
+                .slot(partition)
+                .into_iter()
+                .for_each(|slot| self.replicas.tier.learn_history(&mut self.replicas.core, slot));
         }
         self.view = Some(view);
     }
@@ -465,7 +469,9 @@ impl<F: Front> Shard<F> {
             }
             FromControl::Verified { numbers, verdict } => {
                 for number in numbers {
-                    if let Some((partition, appends)) = self.replicas.on_verified(number, verdict) {
+                    if let Some((partition, appends)) =
+                        self.replicas.unverified.on_verified(&mut self.replicas.core, number, verdict)
+                    {
                         appends.into_iter().for_each(|(to, op)| self.run_here(to, partition, op));
                     }
                 }
@@ -473,7 +479,7 @@ impl<F: Front> Shard<F> {
             FromControl::Lease { until } => {
                 self.front.on_lease(until);
                 self.hosting.lease_until = Some(until);
-                self.replicas.on_lease(until);
+                self.replicas.core.on_lease(until);
             }
             FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),
             FromControl::Repair(directive) => {
@@ -491,8 +497,8 @@ impl<F: Front> Shard<F> {
                 if !matches!(*order, TierCommand::Border { .. }) =>
             {
                 match *order {
-                    TierCommand::Finish(to, answer) => self.replicas.answer(to, answer),
-                    _ => self.replicas.survey(reply_to),
+                    TierCommand::Finish(to, answer) => self.replicas.core.answer(to, answer),
+                    _ => self.replicas.tier.survey(&mut self.replicas.core, reply_to),
                 }
             }
             ShardMail::Op { reply_to, partition, op } => {
@@ -505,7 +511,7 @@ impl<F: Front> Shard<F> {
                 if !matches!(answer, Answer::Readable) {
                     self.remote_ops -= 1;
                 }
-                self.replicas.answers.push_back((conn, token, answer));
+                self.replicas.core.answers.push_back((conn, token, answer));
             }
         }
     }
@@ -522,9 +528,18 @@ impl<F: Front> Shard<F> {
             return self.notify_host(HostInput::Call(to, partition, request));
         }
         // The control core relies on the order of its appends and reads, so they never queue.
-        if let Some(op) = self.replicas.verify(to, partition, op)
-            && let Some(op) =
-                if to.conn == CONTROL { Some(op) } else { self.replicas.admit(to, partition, op) }
+        if let Some(op) = self.replicas.unverified.verify(&mut self.replicas.core, to, partition, op)
+            && let Some(op) = if to.conn == CONTROL {
+                Some(op)
+            } else {
+                self.replicas.queue.admit(
+                    &mut self.replicas.core,
+                    &mut self.replicas.pacing,
+                    to,
+                    partition,
+                    op,
+                )
+            }
         {
             self.run_now(to, partition, op);
         }
@@ -562,7 +577,7 @@ impl<F: Front> Shard<F> {
             self.replicas.release_held();
             self.replication.release_acks();
         }
-        let load = self.replicas.usage.report(now);
+        let load = self.replicas.core.usage.report(now);
         self.outputs.extend(load.map(|load| Output::Control(ToControl::Handoff(HandoffReport::Load(load)))));
     }
 
@@ -570,7 +585,7 @@ impl<F: Front> Shard<F> {
     /// did any work.
     fn drain_storage(&mut self) -> bool {
         let mut is_any = false;
-        while let Some(event) = self.replicas.storage.poll_event() {
+        while let Some(event) = self.replicas.core.storage.poll_event() {
             is_any = true;
             let replicas = &mut self.replicas;
             match event {
@@ -579,7 +594,7 @@ impl<F: Front> Shard<F> {
                     replicas.replay(slot, &header, base, is_noted);
                 }
                 StorageEvent::ReplayedTransactional { slot, entry } => {
-                    if let Some(partition) = replicas.partitions.get_mut(slot) {
+                    if let Some(partition) = replicas.core.partitions.get_mut(slot) {
                         partition.record_transactional(entry, Offset::ZERO);
                     }
                 }
@@ -592,7 +607,7 @@ impl<F: Front> Shard<F> {
                 StorageEvent::Recovered(report) => {
                     log_recovery(&self.config, &report);
                     replicas.on_recovered();
-                    let partitions = replicas.partitions.ids();
+                    let partitions = replicas.core.partitions.ids();
                     self.outputs.push_back(Output::Control(ToControl::Recovered { partitions }));
                 }
                 StorageEvent::Flushed { upto } => {
@@ -606,29 +621,38 @@ impl<F: Front> Shard<F> {
                     self.replication.release_acks();
                 }
                 StorageEvent::Room => tracing::info!(shard = %self.config.shard, "disk no longer full"),
-                StorageEvent::Started { slot, start } => replicas.on_started(slot, start),
+                StorageEvent::Started { slot, start } => replicas.core.on_started(slot, start),
                 StorageEvent::Read { ticket, result } => {
-                    if let Some((read, result)) = replicas.on_read(ticket, result) {
+                    if let Some((read, result)) =
+                        replicas.reads.on_read(&mut replicas.core, &replicas.tier, ticket, result)
+                    {
                         self.replication.on_stream_read(replicas, read, result);
                     }
                 }
                 StorageEvent::FoundBatch { ticket, result } => {
-                    replicas.on_read(ticket, result.map(|batch| batch.into_iter().collect()));
+                    replicas.reads.on_read(
+                        &mut replicas.core,
+                        &replicas.tier,
+                        ticket,
+                        result.map(|batch| batch.into_iter().collect()),
+                    );
                 }
                 StorageEvent::Repair(slot, event) => self.replication.on_repair_event(replicas, slot, event),
                 StorageEvent::Stopped => self.on_storage_stopped(),
                 StorageEvent::Fatal(reason) => self.outputs.push_back(Output::Fatal(reason)),
             }
         }
-        while let Some((slot, why, result)) = self.replicas.repair_reads.pop_front() {
+        while let Some((slot, why, result)) = self.replicas.reads.poll_repair_read() {
             is_any = true;
             self.replication.on_repair_read(&mut self.replicas, slot, why, result);
         }
-        while let Some((partition, appends)) = self.replicas.next_resumed() {
+        while let Some((partition, appends)) = self.replicas.paused.next_resumed(&mut self.replicas.core) {
             is_any = true;
             appends.into_iter().for_each(|(to, op)| self.run_now(to, partition, op));
         }
-        while let Some((to, partition, op)) = self.replicas.next_admitted() {
+        while let Some((to, partition, op)) =
+            self.replicas.queue.next_admitted(&mut self.replicas.core, &self.replicas.pacing)
+        {
             is_any = true;
             self.run_now(to, partition, op);
         }
@@ -642,12 +666,12 @@ impl<F: Front> Shard<F> {
             return;
         }
         self.stop = ShardStopStage::Flushing;
-        self.replicas.is_stopping = true;
-        self.timers.set(ShardTimer::Stop, self.replicas.now + deadline);
+        self.replicas.core.is_stopping = true;
+        self.timers.set(ShardTimer::Stop, self.replicas.core.now + deadline);
         self.pause_all_clients();
         self.stop_handoffs();
         self.replication.stop_following();
-        self.replicas.storage.stop(self.replicas.now);
+        self.replicas.core.storage.stop(self.replicas.core.now);
     }
 
     fn on_storage_stopped(&mut self) {
@@ -703,7 +727,7 @@ impl<F: Front> Machine for Shard<F> {
     }
 
     fn on_read_checked(&mut self, op: OpNo, len: usize) {
-        self.replicas.storage.on_read_checked(op, len);
+        self.replicas.core.storage.on_read_checked(op, len);
     }
 
     fn duplex(&self, listener: u8) -> Option<Duplex> {
@@ -720,11 +744,11 @@ impl<F: Front> Machine for Shard<F> {
     }
 
     fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
-        self.replicas.storage.set_wall_clock(now, wall_ms);
+        self.replicas.core.storage.set_wall_clock(now, wall_ms);
     }
 
     fn handle(&mut self, now: Instant, input: Input<F>) {
-        assert!(now >= self.replicas.now, "time does not go back");
+        assert!(now >= self.replicas.core.now, "time does not go back");
         self.set_now(now);
         match input {
             Input::Timeout => self.on_timeout(now),
@@ -746,7 +770,7 @@ impl<F: Front> Machine for Shard<F> {
             if let Some(output) = self.outputs.pop_front() {
                 return Some(output);
             }
-            if let Some((to, mail)) = self.replicas.mail.pop_front() {
+            if let Some((to, mail)) = self.replicas.core.mail.pop_front() {
                 return Some(Output::Mail { to, mail });
             }
             // Peers come before the disk, so that records travel to followers while the journal is written.
@@ -761,11 +785,10 @@ impl<F: Front> Machine for Shard<F> {
             // event of the disk. Handling them may lead to further disk operations.
             let is_any = self.drain_storage() || self.step_handoffs();
             self.deliver();
-            if !self.replicas.unverified.requests.is_empty() {
-                let requests = std::mem::take(&mut self.replicas.unverified.requests);
+            if let Some(requests) = self.replicas.unverified.take_requests() {
                 self.outputs.push_back(Output::Control(ToControl::Verify(requests)));
             }
-            if !is_any && self.outputs.is_empty() && self.replicas.mail.is_empty() {
+            if !is_any && self.outputs.is_empty() && self.replicas.core.mail.is_empty() {
                 return None;
             }
         }
@@ -781,12 +804,12 @@ impl<F: Front> Machine for Shard<F> {
     }
 
     fn hurried_until(&self) -> Instant {
-        self.replicas.urgent_until()
+        self.replicas.pacing.urgent_until()
     }
 
     fn agree_on_disk_window(&mut self, learnt: usize) -> Option<usize> {
-        let configured = self.replicas.flow_rates.fairness.disk_window_bytes;
-        self.replicas.set_disk_window(configured.unwrap_or(learnt));
+        let configured = self.replicas.pacing.fairness().disk_window_bytes;
+        self.replicas.pacing.set_disk_window(configured.unwrap_or(learnt));
         configured
     }
 

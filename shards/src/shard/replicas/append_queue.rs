@@ -9,20 +9,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::appends::AppendOptions;
+use super::acknowledgements::AppendOptions;
+use super::core::{ReplicaCore, ReplicasTimer};
 use super::fairness::WriterFlow;
-use super::{Replicas, ReplicasTimer};
+use super::pacing::Pacing;
 use crate::ids::{LeaderEpoch, PartitionId};
-use crate::log::Slot;
 use crate::mail::copy::{CopyOp, CopyStep};
-use crate::mail::{Acks, Answer, Durability, Op, PartitionError, ReplyTo};
+use crate::mail::{Acks, Answer, Op, PartitionError, ReplyTo};
 use crate::time::Instant;
 
-/// Small durable appends make the shard urgent up to this multiple of a modest rate. A faster flow is bulk in small pieces.
-const URGENT_RATE_FACTOR: u64 = 16;
-
 #[derive(Debug)]
-pub(super) struct AppendQueue {
+pub struct AppendQueue {
     flows: BTreeMap<WriterFlow, VecDeque<QueuedAppend>>,
     /// The flows in serving order, by the byte count at which their first appends finish.
     order: BTreeSet<(u64, WriterFlow)>,
@@ -78,8 +75,8 @@ impl AppendQueue {
 
     fn pop(&mut self) -> Option<QueuedAppend> {
         let (finish, flow) = self.order.pop_first()?;
-        let appends = self.flows.get_mut(&flow)?;
-        let queued = appends.pop_front()?;
+        let appends = self.flows.get_mut(&flow).expect("a flow in the order has a queue");
+        let queued = appends.pop_front().expect("no queue is empty");
         if let Some(next) = appends.front() {
             self.order.insert((finish + next.bytes() as u64, flow));
         } else {
@@ -87,14 +84,20 @@ impl AppendQueue {
         }
         self.served = finish;
         self.bytes -= queued.bytes();
+        assert_eq!(self.order.len(), self.flows.len(), "each flow is in the order once");
         Some(queued)
     }
-}
 
-impl Replicas {
     /// Returns `op` if it can run now. If an append must wait, this method queues it and returns `None`. If the queue
     /// is full, it refuses the append and also returns `None`.
-    pub fn admit(&mut self, to: ReplyTo, id: PartitionId, op: Op) -> Option<Op> {
+    pub fn admit(
+        &mut self,
+        core: &mut ReplicaCore,
+        pacing: &mut Pacing,
+        to: ReplyTo,
+        id: PartitionId,
+        op: Op,
+    ) -> Option<Op> {
         let (flow, acks, deadline, records, copy_epoch) = match &op {
             Op::Append { acks, deadline, records } => (WriterFlow::of(to, id), acks, deadline, records, None),
             Op::Copy(copy) => {
@@ -104,116 +107,81 @@ impl Replicas {
             }
             _ => return Some(op),
         };
-        let Some(slot) = self.slot(id) else { return Some(op) };
-        let Some(epoch) = self.partitions[slot].leading_epoch() else { return Some(op) };
+        let Some(slot) = core.slot(id) else { return Some(op) };
+        let Some(epoch) = core.partitions[slot].leading_epoch() else { return Some(op) };
         let (epoch, is_copy, len) = (copy_epoch.unwrap_or(epoch), copy_epoch.is_some(), records.len());
-        let is_modest = self.charge(flow, slot, len, *acks);
-        let is_next =
-            if is_modest { !self.queue.flows.contains_key(&flow) } else { self.queue.order.is_empty() };
-        if is_next && self.try_admit_bytes(len, is_modest) {
+        let is_modest = pacing.charge(core, flow, slot, len, *acks);
+        let is_next = if is_modest { !self.flows.contains_key(&flow) } else { self.order.is_empty() };
+        if is_next && self.try_admit_bytes(core, pacing, len, is_modest) {
             return Some(op);
         }
         // A queue that bulk has filled still takes modest flows.
-        if self.queue.bytes >= self.queue.bytes_max + if is_modest { self.queue.bytes_max / 8 } else { 0 } {
-            self.refuse_as_overloaded(to);
+        if self.bytes >= self.bytes_max + if is_modest { self.bytes_max / 8 } else { 0 } {
+            core.refuse_as_overloaded(to);
             return None;
         }
         let options = AppendOptions { to, acks: *acks, deadline: *deadline };
-        self.queue.push(
+        self.push(
             flow,
             QueuedAppend {
                 id,
                 epoch,
                 options,
                 records: records.clone(),
-                arrived: self.now,
+                arrived: core.now,
                 is_modest,
                 is_copy,
             },
         );
-        self.timers.set_at_latest(ReplicasTimer::Queue, *deadline);
+        core.timers.set_at_latest(ReplicasTimer::Queue, *deadline);
         None
     }
 
-    /// Counts an append for its flow, and returns whether that is modest.
-    fn charge(&mut self, flow: WriterFlow, slot: Slot, len: usize, acks: Acks) -> bool {
-        let (recent, fairness) = (self.flow_rates.charge(self.now, flow, len), self.flow_rates.fairness);
-        let is_durable = acks == Acks::All && self.partitions[slot].durability() == Durability::Fsync;
-        if is_durable && len <= fairness.small_bytes && recent <= URGENT_RATE_FACTOR * fairness.modest_bytes {
-            self.bulk_pacer.mark_urgent(self.now);
-        }
-        self.flow_rates.is_modest(self.now, recent)
-    }
-
-    /// Counts a batch that a follower has appended. Small durable ones make the shard urgent as a client's do.
-    pub fn on_replicated(&mut self, slot: Slot, len: usize) {
-        let flow = WriterFlow::Replicated(self.partitions[slot].id);
-        self.charge(flow, slot, len, Acks::All);
-        self.usage.charge(self.now, Some(self.partitions[slot].id), len);
-        self.on_appended(flow, slot, len);
-    }
-
-    /// Notes which journal write holds an append, for the pace of bulk.
-    pub(super) fn on_appended(&mut self, flow: WriterFlow, slot: Slot, len: usize) {
-        if self.flow_rates.fairness.paces_backlog
-            && let Some(until) = self.backlog_pacer.on_appended(self.now, len)
-        {
-            self.timers.set(ReplicasTimer::Pause, until);
-        }
-        if self.now >= self.bulk_pacer.urgent_until {
-            return;
-        }
-        let marker = self.storage.last_marker();
-        if self.is_modest(flow) {
-            if self.partitions[slot].durability() == Durability::Fsync {
-                self.bulk_pacer.on_small(marker);
-            }
-        // Another leader's bulk is paced there. Counted here, it could shut out this shard's own for good.
-        } else if !matches!(flow, WriterFlow::Replicated(_)) {
-            self.bulk_pacer.on_bulk(self.now, marker, len);
-        }
-    }
-
-    pub(super) fn is_modest(&self, flow: WriterFlow) -> bool {
-        self.flow_rates.is_modest(self.now, self.flow_rates.recent(self.now, flow))
-    }
-
     /// Returns whether an append of `len` bytes may run now. If not, a flush or a timer follows when it may.
-    fn try_admit_bytes(&mut self, len: usize, is_modest: bool) -> bool {
+    fn try_admit_bytes(
+        &mut self,
+        core: &mut ReplicaCore,
+        pacing: &Pacing,
+        len: usize,
+        is_modest: bool,
+    ) -> bool {
         // An append that is going to be refused does not wait for that.
-        if self.storage.is_below_floor() {
+        if core.storage.is_below_floor() {
             return true;
         }
-        if self.storage.is_overloaded(len, is_modest) {
+        if core.storage.is_overloaded(len, is_modest) {
             return false;
         }
         if is_modest {
             return true;
         }
-        let fairness = self.flow_rates.fairness;
         // A repeated batch counts as bulk and writes nothing, so there may be no flush to wait for.
-        let is_flushing = !self.storage.is_flushed(self.storage.last_marker());
-        if is_flushing && self.bulk_pacer.holds(self.now, len, len <= fairness.small_bytes) {
-            self.storage.flush_soon();
-            self.timers.set_at_latest(ReplicasTimer::Room, self.bulk_pacer.urgent_until);
+        let is_flushing = !core.storage.is_flushed(core.storage.last_marker());
+        if is_flushing && pacing.holds_bulk(core.now, len) {
+            core.storage.flush_soon();
+            core.timers.set_at_latest(ReplicasTimer::Room, pacing.urgent_until());
             return false;
         }
-        let (began, bytes) = self.queue.turn;
-        let bytes = if began == self.now { bytes } else { 0 };
-        if bytes > 0 && bytes + len > fairness.turn_bytes {
-            self.timers.set_at_latest(ReplicasTimer::Room, self.now + Duration::from_nanos(1));
+        let (began, bytes) = self.turn;
+        let bytes = if began == core.now { bytes } else { 0 };
+        if bytes > 0 && bytes + len > pacing.fairness().turn_bytes {
+            core.timers.set_at_latest(ReplicasTimer::Room, core.now + Duration::from_nanos(1));
             return false;
         }
-        self.queue.turn = (self.now, bytes + len);
+        self.turn = (core.now, bytes + len);
         true
     }
 
     /// Pops the next queued append if it may run. During shutdown, appends are popped even without room, so that they
     /// can be refused.
-    pub fn next_admitted(&mut self) -> Option<(ReplyTo, PartitionId, Op)> {
+    pub fn next_admitted(
+        &mut self,
+        core: &mut ReplicaCore,
+        pacing: &Pacing,
+    ) -> Option<(ReplyTo, PartitionId, Op)> {
         loop {
-            let (len, is_modest) = self.queue.front().map(|next| (next.records.len(), next.is_modest))?;
-            if !self.is_stopping && !self.try_admit_bytes(len, is_modest) {
+            let (len, is_modest) = self.front().map(|next| (next.records.len(), next.is_modest))?;
+            if !core.is_stopping && !self.try_admit_bytes(core, pacing, len, is_modest) {
                 return None;
             }
             let QueuedAppend {
@@ -224,7 +192,7 @@ impl Replicas {
                 arrived,
                 is_copy,
                 ..
-            } = self.queue.pop()?;
+            } = self.pop()?;
             if is_copy {
                 return Some((
                     to,
@@ -232,39 +200,29 @@ impl Replicas {
                     Op::Copy(Box::new(CopyOp { epoch, deadline, step: CopyStep::Append(records) })),
                 ));
             }
-            if self.leading_epoch(id) == Some(epoch) {
-                self.tracer.on_dequeued(to, arrived);
+            if core.leading_epoch(id) == Some(epoch) {
+                core.tracer.on_dequeued(to, arrived);
                 return Some((to, id, Op::Append { acks, deadline, records }));
             }
-            self.answer(to, Answer::Appended(Err(PartitionError::NotLeader)));
+            core.answer(to, Answer::Appended(Err(PartitionError::NotLeader)));
         }
     }
 
-    pub(super) fn leading_epoch(&self, id: PartitionId) -> Option<LeaderEpoch> {
-        self.partitions[self.slot(id)?].leading_epoch()
-    }
-
-    pub(super) fn expire_queued(&mut self) {
+    pub fn expire(&mut self, core: &mut ReplicaCore) {
         let mut expired = Vec::new();
-        for appends in self.queue.flows.values_mut() {
+        for appends in self.flows.values_mut() {
             appends.retain(|queued| {
-                if queued.options.deadline <= self.now {
-                    self.queue.bytes -= queued.bytes();
+                if queued.options.deadline <= core.now {
+                    self.bytes -= queued.bytes();
                     expired.push(queued.options.to);
                 } else {
-                    self.timers.set_at_latest(ReplicasTimer::Queue, queued.options.deadline);
+                    core.timers.set_at_latest(ReplicasTimer::Queue, queued.options.deadline);
                 }
-                queued.options.deadline > self.now
+                queued.options.deadline > core.now
             });
         }
-        self.queue.flows.retain(|_, appends| !appends.is_empty());
-        self.queue.order.retain(|(_, flow)| self.queue.flows.contains_key(flow));
-        expired.into_iter().for_each(|to| self.refuse_as_overloaded(to));
-    }
-
-    pub(super) fn refuse_as_overloaded(&mut self, to: ReplyTo) {
-        self.stats.appends_refused += 1;
-        self.stats.appends_overloaded += 1;
-        self.answer(to, Answer::Appended(Err(PartitionError::Overloaded)));
+        self.flows.retain(|_, appends| !appends.is_empty());
+        self.order.retain(|(_, flow)| self.flows.contains_key(flow));
+        expired.into_iter().for_each(|to| core.refuse_as_overloaded(to));
     }
 }

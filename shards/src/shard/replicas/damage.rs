@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::Replicas;
+use super::core::ReplicaCore;
 use crate::ids::Offset;
 use crate::log::storage::ReadFault;
 use crate::log::{Mark, Slot};
@@ -11,7 +11,7 @@ use crate::partition::Partition;
 use crate::partition::trust::{ReplicaTrust, TrustTransition};
 use crate::stream::ReplicaLogInfo;
 
-impl Replicas {
+impl ReplicaCore {
     /// Describes the replica's log for a comparison.
     pub fn log_info(&self, slot: Slot) -> ReplicaLogInfo {
         let log_info = self.partitions[slot].log_info();

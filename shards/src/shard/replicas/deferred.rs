@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{AppendRules, Replicas, ReplicasTimer};
+use super::core::{ReplicaCore, ReplicasTimer};
 use crate::ids::{Offset, PartitionId};
 use crate::log::Slot;
 use crate::mail::{Answer, Locate, Op, PartitionError, ReplyTo};
@@ -16,10 +16,15 @@ use crate::time::Instant;
 /// How long a lookup or a read waits for a stuck disk before it is answered by the present high watermark.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
+#[derive(Debug, Default)]
+pub(super) struct DeferredOps {
+    waiting: Vec<DeferredOp>,
+}
+
 #[derive(Debug)]
 pub(super) struct DeferredOp {
     to: ReplyTo,
-    pub id: PartitionId,
+    id: PartitionId,
     op: Op,
     /// The offset up to which the log must be flushed.
     end: Offset,
@@ -44,40 +49,49 @@ fn awaits_flush(partition: &Partition, end: Offset) -> bool {
         && partition.in_sync().is_some_and(|in_sync| in_sync.len() == 1)
 }
 
-impl Replicas {
+impl DeferredOps {
+    pub fn has(&self, id: PartitionId) -> bool {
+        self.waiting.iter().any(|deferred| deferred.id == id)
+    }
+
     /// Returns `op` if it can run now. Otherwise keeps it until the flush that is under way has ended.
-    pub(super) fn defer(&mut self, to: ReplyTo, slot: Slot, op: Op) -> Option<Op> {
-        let partition = &self.partitions[slot];
+    pub fn defer(&mut self, core: &mut ReplicaCore, to: ReplyTo, slot: Slot, op: Op) -> Option<Op> {
+        let partition = &core.partitions[slot];
         let (id, end) = (partition.id, partition.early_acked_end);
         if !(depends_on_high_watermark(&op, partition.high_watermark()) && awaits_flush(partition, end)) {
             return Some(op);
         }
         let deadline =
-            if let Op::DeleteRecords { deadline, .. } = op { deadline } else { self.now + WAIT_MAX };
-        self.timers.set_at_latest(ReplicasTimer::Deferred, deadline);
-        self.deferred.push(DeferredOp { to, id, op, end, deadline });
+            if let Op::DeleteRecords { deadline, .. } = op { deadline } else { core.now + WAIT_MAX };
+        core.timers.set_at_latest(ReplicasTimer::Deferred, deadline);
+        self.waiting.push(DeferredOp { to, id, op, end, deadline });
         None
     }
 
-    /// Runs the deferred requests whose flush has ended or whose time is up.
-    pub(super) fn resume_deferred(&mut self) {
-        if self.deferred.is_empty() {
-            return;
+    /// Takes all requests out. The caller passes each to [`Self::resume`].
+    pub fn take_all(&mut self, core: &mut ReplicaCore) -> Vec<DeferredOp> {
+        if !self.waiting.is_empty() {
+            core.timers.cancel(ReplicasTimer::Deferred);
         }
-        self.timers.cancel(ReplicasTimer::Deferred);
-        for deferred in std::mem::take(&mut self.deferred) {
-            let slot = self.slot(deferred.id);
-            let waits = slot.is_some_and(|slot| awaits_flush(&self.partitions[slot], deferred.end));
-            if waits && self.now < deferred.deadline {
-                self.timers.set_at_latest(ReplicasTimer::Deferred, deferred.deadline);
-                self.deferred.push(deferred);
-            } else if waits && matches!(deferred.op, Op::DeleteRecords { .. }) {
-                self.answer(deferred.to, Answer::Deleted(Err(PartitionError::TimedOut)));
-            } else {
-                let timestamp_ahead_ms_max = &|_| unreachable!("appends are not deferred");
-                let rules = AppendRules { timestamp_ahead_ms_max, follows_batch: false };
-                self.execute(deferred.to, slot, deferred.op, rules);
-            }
+        std::mem::take(&mut self.waiting)
+    }
+
+    /// Returns a request that is to run, because its flush has ended or its time is up.
+    pub fn resume(
+        &mut self,
+        core: &mut ReplicaCore,
+        deferred: DeferredOp,
+    ) -> Option<(ReplyTo, Option<Slot>, Op)> {
+        let slot = core.slot(deferred.id);
+        let waits = slot.is_some_and(|slot| awaits_flush(&core.partitions[slot], deferred.end));
+        if waits && core.now < deferred.deadline {
+            core.timers.set_at_latest(ReplicasTimer::Deferred, deferred.deadline);
+            self.waiting.push(deferred);
+        } else if waits && matches!(deferred.op, Op::DeleteRecords { .. }) {
+            core.answer(deferred.to, Answer::Deleted(Err(PartitionError::TimedOut)));
+        } else {
+            return Some((deferred.to, slot, deferred.op));
         }
+        None
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use litemap::LiteMap;
 
-use super::Replicas;
+use super::core::ReplicaCore;
 use crate::ids::{NodeId, PartitionId};
 use crate::log::Slot;
 use crate::mail::PartitionError;
@@ -20,7 +20,7 @@ pub struct FullFollowers {
     /// The partitions that go on without these nodes. One that gets no records keeps its ISR.
     bypassing: BTreeSet<Slot>,
     /// Those of them whose ISR has yet to shrink.
-    pub to_shrink: Vec<Slot>,
+    to_shrink: Vec<Slot>,
 }
 
 impl FullFollowers {
@@ -45,30 +45,27 @@ impl FullFollowers {
     pub fn is_bypassed(&self, slot: Slot, node: NodeId) -> bool {
         self.nodes.contains_key(&node) && self.bypassing.contains(&slot)
     }
-}
 
-impl Replicas {
-    fn ignores_floor(&self, id: PartitionId) -> bool {
-        self.topics.as_ref().is_some_and(|topics| topics.ignores_floor(id.topic))
+    /// Returns the next partition whose ISR has to shrink.
+    pub fn pop_to_shrink(&mut self) -> Option<Slot> {
+        self.to_shrink.pop()
     }
 
     /// Refuses new records if this node is below its floor, or a follower that the ISR cannot do without.
     #[inline]
-    pub(super) fn check_floor(&mut self, slot: Slot) -> Result<(), PartitionError> {
-        let is_below_floor = self.storage.is_below_floor();
-        if (!is_below_floor && self.full_followers.is_empty()) || self.ignores_floor(self.partitions[slot].id)
-        {
+    pub(super) fn check_floor(&mut self, core: &ReplicaCore, slot: Slot) -> Result<(), PartitionError> {
+        let is_below_floor = core.storage.is_below_floor();
+        if (!is_below_floor && self.is_empty()) || ignores_floor(core, core.partitions[slot].id) {
             return Ok(());
         }
         if is_below_floor {
             return Err(PartitionError::StorageFull);
         }
-        let full = &mut self.full_followers;
-        match self.partitions[slot].can_do_without(|node| full.nodes.contains_key(&node)) {
+        match core.partitions[slot].can_do_without(|node| self.nodes.contains_key(&node)) {
             Some(false) => return Err(PartitionError::StorageFull),
             Some(true) => {
-                full.bypassing.insert(slot);
-                full.to_shrink.push(slot);
+                self.bypassing.insert(slot);
+                self.to_shrink.push(slot);
             }
             None => {}
         }
@@ -76,7 +73,11 @@ impl Replicas {
     }
 
     /// Whether a follower outside the ISR has to wait for room before it catches up.
-    pub fn lacks_room_for(&self, node: NodeId, id: PartitionId) -> bool {
-        self.full_followers.nodes.contains_key(&node) && !self.ignores_floor(id)
+    pub fn lacks_room_for(&self, core: &ReplicaCore, node: NodeId, id: PartitionId) -> bool {
+        self.nodes.contains_key(&node) && !ignores_floor(core, id)
     }
+}
+
+fn ignores_floor(core: &ReplicaCore, id: PartitionId) -> bool {
+    core.topics.as_ref().is_some_and(|topics| topics.ignores_floor(id.topic))
 }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use super::Replicas;
 use crate::ids::{PartitionId, ShardId, TopicId};
 use crate::mail::copy::CopyRole;
 use crate::tier::TieredRange;
@@ -28,18 +27,17 @@ pub struct PartitionDisplay<'a> {
     partition: PartitionId,
 }
 
+impl<'a> PartitionDisplay<'a> {
+    pub(super) fn new(topics: Option<&'a dyn TopicLookup>, partition: PartitionId) -> Self {
+        Self { topic: topics.and_then(|topics| topics.name(partition.topic)), partition }
+    }
+}
+
 impl fmt::Display for PartitionDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.topic {
             Some(topic) => write!(f, "{topic}/{}", self.partition.index),
             None => self.partition.fmt(f),
         }
-    }
-}
-
-impl Replicas {
-    pub fn named(&self, partition: PartitionId) -> PartitionDisplay<'_> {
-        let topic = self.topics.as_ref().and_then(|topics| topics.name(partition.topic));
-        PartitionDisplay { topic, partition }
     }
 }

@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use super::Replicas;
+use super::core::ReplicaCore;
 use crate::ids::{LeaderEpoch, PartitionId};
-use crate::mail::{Answer, Op, PartitionError, ReplyTo};
+use crate::mail::{Op, PartitionError, ReplyTo};
 
 /// Memory limit for the appends that wait on one shard. Further ones are refused with `Overloaded`.
 const BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct PausedAppends {
+pub struct PausedAppends {
     partitions: BTreeMap<PartitionId, Pause>,
     /// The partitions whose pause has ended. New appends still wait behind theirs until those have run.
     ended: Vec<PartitionId>,
@@ -34,53 +34,59 @@ impl PausedAppends {
     pub fn has(&self, id: PartitionId) -> bool {
         self.partitions.contains_key(&id)
     }
-}
 
-impl Replicas {
     /// Holds the appends to a partition that this node leads in `epoch`.
-    pub fn pause_appends(&mut self, id: PartitionId, epoch: LeaderEpoch) {
-        self.paused.ended.retain(|ended| *ended != id);
-        if self.paused.partitions.get(&id).is_some_and(|pause| pause.epoch != epoch) {
-            self.refuse_paused(id, PartitionError::NotLeader, |_| true);
+    pub fn pause(&mut self, core: &mut ReplicaCore, id: PartitionId, epoch: LeaderEpoch) {
+        self.ended.retain(|ended| *ended != id);
+        if self.partitions.get(&id).is_some_and(|pause| pause.epoch != epoch) {
+            self.refuse(core, id, PartitionError::NotLeader, |_| true);
         }
-        self.paused.partitions.entry(id).or_insert(Pause { epoch, appends: Vec::new() }).epoch = epoch;
+        self.partitions.entry(id).or_insert(Pause { epoch, appends: Vec::new() }).epoch = epoch;
     }
 
-    pub fn resume_appends(&mut self, id: PartitionId) {
-        if self.paused.has(id) {
-            self.paused.ended.push(id);
+    pub fn resume(&mut self, id: PartitionId) {
+        if self.has(id) {
+            self.ended.push(id);
         }
     }
 
     /// Returns the append if it can run now.
     #[inline]
-    pub(super) fn hold_if_paused(&mut self, to: ReplyTo, id: PartitionId, append: Op) -> Option<Op> {
-        let Some(pause) = self.paused.partitions.get_mut(&id) else { return Some(append) };
-        if self.paused.bytes >= BYTES_MAX {
-            self.refuse_as_overloaded(to);
+    pub fn hold_if_paused(
+        &mut self,
+        core: &mut ReplicaCore,
+        to: ReplyTo,
+        id: PartitionId,
+        append: Op,
+    ) -> Option<Op> {
+        let Some(pause) = self.partitions.get_mut(&id) else { return Some(append) };
+        if self.bytes >= BYTES_MAX {
+            core.refuse_as_overloaded(to);
         } else {
-            self.paused.bytes += bytes_of(&append);
+            self.bytes += bytes_of(&append);
             pause.appends.push((to, append));
         }
         None
     }
 
     /// Ends a pause that is over. Returns its appends if they may still run, and refuses them otherwise.
-    pub fn next_resumed(&mut self) -> Option<(PartitionId, Vec<(ReplyTo, Op)>)> {
-        let id = self.paused.ended.pop()?;
-        let epoch = self.paused.partitions.get(&id).map(|pause| pause.epoch);
-        if epoch != self.leading_epoch(id) {
-            self.refuse_paused(id, PartitionError::NotLeader, |_| true);
+    pub fn next_resumed(&mut self, core: &mut ReplicaCore) -> Option<(PartitionId, Vec<(ReplyTo, Op)>)> {
+        let id = self.ended.pop()?;
+        let epoch = self.partitions.get(&id).map(|pause| pause.epoch);
+        if epoch != core.leading_epoch(id) {
+            self.refuse(core, id, PartitionError::NotLeader, |_| true);
         }
-        let appends = self.paused.partitions.remove(&id).map_or_else(Vec::new, |pause| pause.appends);
-        self.paused.bytes -= appends.iter().map(|(_, op)| bytes_of(op)).sum::<usize>();
+        let appends = self.partitions.remove(&id).map_or_else(Vec::new, |pause| pause.appends);
+        self.bytes -= appends.iter().map(|(_, op)| bytes_of(op)).sum::<usize>();
+        assert!(self.bytes == 0 || !self.partitions.is_empty(), "only appends that wait are counted");
         Some((id, appends))
     }
 
     /// Refuses the appends to a partition that have waited until their deadline.
-    pub fn expire_paused(&mut self, id: PartitionId) {
-        let now = self.now;
-        self.refuse_paused(
+    pub fn expire(&mut self, core: &mut ReplicaCore, id: PartitionId) {
+        let now = core.now;
+        self.refuse(
+            core,
             id,
             PartitionError::TimedOut,
             |op| matches!(op, Op::Append { deadline, .. } if *deadline <= now),
@@ -88,18 +94,23 @@ impl Replicas {
     }
 
     /// Refuses all appends that wait, because this node leads no longer.
-    pub(super) fn refuse_all_paused(&mut self) {
-        for id in self.paused.partitions.keys().copied().collect::<Vec<_>>() {
-            self.refuse_paused(id, PartitionError::NotLeader, |_| true);
+    pub fn refuse_all(&mut self, core: &mut ReplicaCore) {
+        for id in self.partitions.keys().copied().collect::<Vec<_>>() {
+            self.refuse(core, id, PartitionError::NotLeader, |_| true);
         }
     }
 
-    fn refuse_paused(&mut self, id: PartitionId, error: PartitionError, is_due: impl Fn(&Op) -> bool) {
-        let Some(pause) = self.paused.partitions.get_mut(&id) else { return };
+    fn refuse(
+        &mut self,
+        core: &mut ReplicaCore,
+        id: PartitionId,
+        error: PartitionError,
+        is_due: impl Fn(&Op) -> bool,
+    ) {
+        let Some(pause) = self.partitions.get_mut(&id) else { return };
         for (to, op) in pause.appends.extract_if(.., |(_, op)| is_due(op)).collect::<Vec<_>>() {
-            self.paused.bytes -= bytes_of(&op);
-            self.stats.appends_refused += 1;
-            self.answer(to, Answer::Appended(Err(error)));
+            self.bytes -= bytes_of(&op);
+            core.refuse_append(to, error);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use super::Replicas;
+use super::core::{ReplicaCore, ReplicasTimer};
 use crate::log::Slot;
 use crate::partition::Partition;
 use crate::partition::producer_memory::{FENCE_BYTES, ProducerMemory};
@@ -35,89 +35,95 @@ impl ProducerBudget {
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, room: bytes_max, warning: LogLimit::default() }
     }
-}
 
-impl Replicas {
     /// Counts a replica's producers against the budget. Call this after the replica has recorded a producer's batch.
-    pub fn count_producers(&mut self, slot: Slot) {
-        let partition = &mut self.partitions[slot];
+    pub fn count(&mut self, core: &mut ReplicaCore, slot: Slot) {
+        let partition = &mut core.partitions[slot];
         let growth = partition.footprint().bytes().saturating_sub(partition.counted_bytes);
         partition.counted_bytes += growth;
-        match self.producer_budget.room.checked_sub(growth) {
-            Some(room) => self.producer_budget.room = room,
-            None => self.enforce_producer_budget(),
+        match self.room.checked_sub(growth) {
+            Some(room) => self.room = room,
+            None => self.enforce(core),
         }
-    }
-
-    fn footprint(&self) -> ProducerMemory {
-        self.partitions.iter().map(Partition::footprint).sum()
     }
 
     /// Frees memory until the budget has room. Undo logs and fences may each keep a quarter of the budget, and sequence
     /// numbers get the rest.
-    fn enforce_producer_budget(&mut self) {
-        let bytes_max = self.producer_budget.bytes_max;
+    fn enforce(&mut self, core: &mut ReplicaCore) {
+        let bytes_max = self.bytes_max;
         let step = STEP_BYTES_MAX.min(bytes_max / 16);
-        let mut used = self.footprint();
+        let mut used = footprint(core);
         if used.undo > bytes_max / 4 {
-            self.shorten_undo_logs(bytes_max / 4);
+            shorten_undo_logs(core, bytes_max / 4);
         }
         if used.fences > bytes_max / 4 {
-            self.forget_fences((used.fences - bytes_max / 32 * 7) / FENCE_BYTES);
+            forget_fences(core, (used.fences - bytes_max / 32 * 7) / FENCE_BYTES);
         }
-        used = self.footprint();
+        used = footprint(core);
         let allowed = (bytes_max - step).saturating_sub(used.undo + used.fences).max(bytes_max / 2 - step);
-        self.forget_producers(used.sequences.saturating_sub(allowed));
+        self.forget_producers(core, used.sequences.saturating_sub(allowed));
         let mut bytes = 0;
-        for slot in self.partitions.taken() {
-            let partition = &mut self.partitions[slot];
+        for slot in core.partitions.taken() {
+            let partition = &mut core.partitions[slot];
             partition.counted_bytes = partition.footprint().bytes();
             bytes += partition.counted_bytes;
         }
         // Open transactions may hold more than the budget.
-        self.producer_budget.room = bytes_max.saturating_sub(bytes).max(step);
-    }
-
-    fn shorten_undo_logs(&mut self, bytes_max: usize) {
-        self.partitions.taken().for_each(|slot| self.partitions[slot].shorten_undo(usize::MAX));
-        if self.footprint().undo > bytes_max {
-            let logs = self.partitions.iter().filter(|partition| partition.footprint().undo > 0).count();
-            let entries_max = bytes_max / UNDO_BYTES / logs;
-            self.partitions.taken().for_each(|slot| self.partitions[slot].shorten_undo(entries_max));
-        }
-    }
-
-    /// Forgets about `count` of the oldest fences.
-    fn forget_fences(&mut self, count: usize) {
-        let mut times: Vec<i64> = self.partitions.iter().flat_map(Partition::fence_times).collect();
-        let nth = count.min(times.len() - 1);
-        let oldest_ms = *times.select_nth_unstable(nth).1;
-        let oldest_ms = oldest_ms.min(self.wall_ms().saturating_sub(FENCE_AGE_MS_MIN));
-        self.partitions.taken().for_each(|slot| self.partitions[slot].forget_fences(oldest_ms));
+        self.room = bytes_max.saturating_sub(bytes).max(step);
     }
 
     /// Forgets the longest idle producers of all replicas until `bytes` are freed.
-    fn forget_producers(&mut self, mut bytes: usize) {
+    fn forget_producers(&mut self, core: &mut ReplicaCore, mut bytes: usize) {
         let idlest = |partition: &Partition, slot| Some(Reverse((partition.idlest_producer()?, slot)));
         let mut queue: BinaryHeap<_> =
-            self.partitions.taken().filter_map(|slot| idlest(&self.partitions[slot], slot)).collect();
+            core.partitions.taken().filter_map(|slot| idlest(&core.partitions[slot], slot)).collect();
         let mut idle = Duration::MAX;
         while bytes > 0
             && let Some(Reverse(((since, id), slot))) = queue.pop()
         {
-            let partition = &mut self.partitions[slot];
+            let partition = &mut core.partitions[slot];
             bytes = bytes.saturating_sub(partition.forget_producer(id));
-            idle = self.now - since;
+            idle = core.now - since;
             queue.extend(idlest(partition, slot));
         }
-        if idle < RETRY_TIME && self.producer_budget.warning.is_due(self.now) {
+        if idle < RETRY_TIME && self.warning.is_due(core.now) {
             tracing::warn!(
-                shard = %self.shard,
+                shard = %core.shard,
                 "the {} KiB for idempotent producers are used up: forgetting producers that have been idle for only {} s, \
                  whose retries would be stored twice; reuse producers, or allow the node more memory (`memory_bytes`)",
-                self.producer_budget.bytes_max / 1024,
+                self.bytes_max / 1024,
                 idle.as_secs()
             );
         }
+    }
+}
+
+fn footprint(core: &ReplicaCore) -> ProducerMemory {
+    core.partitions.iter().map(Partition::footprint).sum()
+}
+
+fn shorten_undo_logs(core: &mut ReplicaCore, bytes_max: usize) {
+    core.partitions.taken().for_each(|slot| core.partitions[slot].shorten_undo(usize::MAX));
+    if footprint(core).undo > bytes_max {
+        let logs = core.partitions.iter().filter(|partition| partition.footprint().undo > 0).count();
+        let entries_max = bytes_max / UNDO_BYTES / logs;
+        core.partitions.taken().for_each(|slot| core.partitions[slot].shorten_undo(entries_max));
+    }
+}
+
+/// Forgets about `count` of the oldest fences.
+fn forget_fences(core: &mut ReplicaCore, count: usize) {
+    let mut times: Vec<i64> = core.partitions.iter().flat_map(Partition::fence_times).collect();
+    let nth = count.min(times.len() - 1);
+    let oldest_ms = *times.select_nth_unstable(nth).1;
+    let oldest_ms = oldest_ms.min(core.wall_ms().saturating_sub(FENCE_AGE_MS_MIN));
+    core.partitions.taken().for_each(|slot| core.partitions[slot].forget_fences(oldest_ms));
+}
+
+pub(super) fn expire_producers(core: &mut ReplicaCore, slot: Slot) {
+    let Some(partition) = core.partitions.get_mut(slot) else { return };
+    partition.expire_fences(core.storage.wall_ms());
+    if let Some(next) = partition.expire_producers(core.now) {
+        core.timers.set(ReplicasTimer::Producers(slot), next);
     }
 }

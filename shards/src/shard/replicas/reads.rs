@@ -1,19 +1,21 @@
 //! Reads records from the logs of a shard. A read from memory is answered at once. A read from a segment is answered
 //! when the disk read completes.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::Replicas;
+use super::core::ReplicaCore;
 use super::search::TimestampSearch;
+use super::tier::TieredReplicas;
 use crate::batch;
 use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset};
 use crate::log::reader::ReadFault;
 use crate::log::storage::{FoundBatch, ReadLookup, ReadRequest};
 use crate::log::{Lsn, Slot};
 use crate::mail::tier::TierJob;
-use crate::mail::{Answer, Located, PartitionError, ReadEnds, ReadError, ReadOut, ReplyTo};
+use crate::mail::{Answer, Locate, Located, PartitionError, ReadEnds, ReadError, ReadOut, ReplyTo};
 use crate::partition::Partition;
 use crate::stream::{Handle, RangeRequest};
 
@@ -37,6 +39,8 @@ pub enum RepairRead {
     Derive(Offset, Lsn),
 }
 
+type FinishedRepairRead = (Slot, RepairRead, Result<Vec<Bytes>, ReadFault>);
+
 /// The fields of [`crate::mail::Op::Read`], with sizes as `usize`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadOp {
@@ -58,9 +62,11 @@ pub(super) struct ReadOp {
 /// Pending disk reads, keyed by ticket: a request id that the log returns with the result. A client request has at most
 /// one pending read per partition. A follower's subscription has at most one.
 #[derive(Debug, Default)]
-pub struct PendingDiskReads {
+pub struct ReplicaReads {
     pending: Map<u64, PendingDiskRead>,
     last_ticket: u64,
+    /// Reads that a repair asked for and that have ended.
+    for_repair: VecDeque<FinishedRepairRead>,
 }
 
 #[derive(Clone, Debug)]
@@ -77,7 +83,7 @@ enum ReadContinuation {
     Repair(RepairRead),
 }
 
-impl PendingDiskReads {
+impl ReplicaReads {
     /// Returns the id under which the next disk read will be registered. A read served from memory is never registered,
     /// so it does not use up the id.
     pub fn next_ticket(&self) -> u64 {
@@ -102,57 +108,52 @@ impl PendingDiskReads {
         self.last_ticket += 1;
         self.pending.insert(self.last_ticket, pending);
     }
-}
 
-/// Returns the offset after the last record in `records`.
-fn end_of(records: &[Bytes]) -> Option<Offset> {
-    let header = batch::parse_header(records.last()?).ok()?;
-    Some(header.base()?.plus(header.offsets()))
-}
+    pub fn poll_repair_read(&mut self) -> Option<FinishedRepairRead> {
+        self.for_repair.pop_front()
+    }
 
-/// Returns the last stable offset for a `read_committed` consumer, and the high watermark for any other.
-pub(super) fn visible_end(partition: &Partition, is_read_committed: bool) -> Offset {
-    if is_read_committed { partition.last_stable() } else { partition.high_watermark() }
-}
-
-fn consumer_ends(partition: &Partition) -> ReadEnds {
-    ReadEnds { high_watermark: partition.high_watermark(), log_start: partition.first_offset() }
-}
-
-/// Returns a read result that has the partition's current offsets but no records.
-fn ends_of(partition: &Partition) -> ReadOut {
-    let ReadEnds { high_watermark, log_start } = consumer_ends(partition);
-    let first_unstable = Some(partition.last_stable()).filter(|stable| *stable < high_watermark);
-    ReadOut { high_watermark, log_start, first_unstable, ..ReadOut::default() }
-}
-
-impl Replicas {
     /// Serves a read, or redirects the client to a follower that can serve it. `nearer` lists the candidates: followers
     /// that are closer to the client.
-    pub(super) fn read_or_redirect(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, nearer: &[NodeId]) {
-        let partition = &self.partitions[slot];
+    pub(super) fn read_or_redirect(
+        &mut self,
+        core: &mut ReplicaCore,
+        tier: &TieredReplicas,
+        to: ReplyTo,
+        slot: Slot,
+        op: ReadOp,
+        nearer: &[NodeId],
+    ) {
+        let partition = &core.partitions[slot];
         let is_readable = || partition.readable(op.current_epoch, op.from, false).is_ok();
         let nearer = partition.nearer(nearer, op.from).filter(|_| is_readable());
         if nearer.is_none() {
-            return self.read(to, slot, op);
+            return self.read(core, tier, to, slot, op);
         }
-        self.stats.reads_pointed += 1;
+        core.stats.reads_pointed += 1;
         let out = ReadOut { nearer, ..ends_of(partition) };
-        self.answer(to, Answer::Read(Ok(out)));
+        core.answer(to, Answer::Read(Ok(out)));
     }
 
-    pub(super) fn read(&mut self, to: ReplyTo, slot: Slot, mut op: ReadOp) {
-        self.stats.reads += 1;
-        let partition = &self.partitions[slot];
+    fn read(
+        &mut self,
+        core: &mut ReplicaCore,
+        tier: &TieredReplicas,
+        to: ReplyTo,
+        slot: Slot,
+        mut op: ReadOp,
+    ) {
+        core.stats.reads += 1;
+        let partition = &core.partitions[slot];
         if partition.tiered.as_ref().is_some_and(|tiered| op.from < tiered.start.max(partition.log_start())) {
-            return self.read_history(to, slot, op);
+            return read_history(core, tier, to, slot, op);
         }
         op.forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten);
         let below = match partition.readable(op.current_epoch, op.from, op.from_follower) {
             Ok(_) => visible_end(partition, op.is_read_committed),
             Err(error) => {
                 let ends = Some(consumer_ends(partition));
-                self.answer(to, Answer::Read(Err(ReadError { error, ends })));
+                core.answer(to, Answer::Read(Err(ReadError { error, ends })));
                 return;
             }
         };
@@ -163,43 +164,25 @@ impl Replicas {
             first_whole: op.first_whole,
             is_urgent: false,
         };
-        match self.storage.read(self.now, slot, wanted, self.reads.next_ticket()) {
-            ReadLookup::Nothing => self.finish_read(to, slot, op, Vec::new()),
-            ReadLookup::Memory(parts) => self.finish_read(to, slot, op, parts),
+        match core.storage.read(core.now, slot, wanted, self.next_ticket()) {
+            ReadLookup::Nothing => self.finish_read(core, tier, to, slot, op, Vec::new()),
+            ReadLookup::Memory(parts) => self.finish_read(core, tier, to, slot, op, parts),
             ReadLookup::Later => {
-                self.stats.reads_from_disk += 1;
-                self.reads.wait(PendingDiskRead { slot, continuation: ReadContinuation::Read(to, op) });
+                core.stats.reads_from_disk += 1;
+                self.wait(PendingDiskRead { slot, continuation: ReadContinuation::Read(to, op) });
             }
         }
     }
 
-    /// Serves a read of a tiered partition that begins before the local log.
-    fn read_history(&mut self, to: ReplyTo, slot: Slot, op: ReadOp) {
-        let partition = &self.partitions[slot];
-        // A follower may hear of its leader's log start before it hears of the upload that allowed it.
-        let of_follower = partition.follower().and(partition.tiered.as_ref()).map(|tiered| tiered.start);
-        let error = match partition.readable(op.current_epoch, partition.log_start(), op.from_follower) {
-            Err(error) => error,
-            Ok(_) if op.from < of_follower.unwrap_or(partition.first_offset()) => {
-                PartitionError::OffsetOutOfRange
-            }
-            Ok(_) => {
-                let ReadOp { from, bytes_max, first_whole, is_read_committed, .. } = op;
-                let job = TierJob::Read {
-                    from,
-                    bytes_max,
-                    first_whole,
-                    is_committed: is_read_committed,
-                    ends: ends_of(partition),
-                };
-                return self.pass_to_tier(to, slot, job);
-            }
-        };
-        self.answer(to, Answer::Read(Err(ReadError { error, ends: Some(consumer_ends(partition)) })));
-    }
-
-    /// Reads whole batches from the start of `range`. The result comes in [`Replicas::repair_reads`].
-    pub fn read_for_repair(&mut self, slot: Slot, range: Range<Offset>, bytes_max: usize, why: RepairRead) {
+    /// Reads whole batches from the start of `range`. The result comes from [`Self::poll_repair_read`].
+    pub fn read_for_repair(
+        &mut self,
+        core: &mut ReplicaCore,
+        slot: Slot,
+        range: Range<Offset>,
+        bytes_max: usize,
+        why: RepairRead,
+    ) {
         let wanted = ReadRequest {
             from: range.start,
             below: range.end,
@@ -207,11 +190,11 @@ impl Replicas {
             first_whole: true,
             is_urgent: false,
         };
-        match self.storage.read_for_replica(self.now, slot, wanted, self.reads.next_ticket()) {
-            ReadLookup::Nothing => self.repair_reads.push_back((slot, why, Ok(Vec::new()))),
-            ReadLookup::Memory(parts) => self.repair_reads.push_back((slot, why, Ok(parts))),
+        match core.storage.read_for_replica(core.now, slot, wanted, self.next_ticket()) {
+            ReadLookup::Nothing => self.for_repair.push_back((slot, why, Ok(Vec::new()))),
+            ReadLookup::Memory(parts) => self.for_repair.push_back((slot, why, Ok(parts))),
             ReadLookup::Later => {
-                self.reads.wait(PendingDiskRead { slot, continuation: ReadContinuation::Repair(why) })
+                self.wait(PendingDiskRead { slot, continuation: ReadContinuation::Repair(why) })
             }
         }
     }
@@ -220,15 +203,25 @@ impl Replicas {
     ///
     /// A read that reached the end of the readable records may have returned fewer than `op.watch_below_bytes` bytes.
     /// In that case, the reader is also registered for a notification of new records.
-    fn finish_read(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, records: Vec<Bytes>) {
-        let Some(partition) = self.partitions.get_mut(slot) else {
+    fn finish_read(
+        &mut self,
+        core: &mut ReplicaCore,
+        tier: &TieredReplicas,
+        to: ReplyTo,
+        slot: Slot,
+        op: ReadOp,
+        records: Vec<Bytes>,
+    ) {
+        let Some(partition) = core.partitions.get_mut(slot) else {
             let error = ReadError { error: PartitionError::NotOwned, ends: None };
-            self.answer(to, Answer::Read(Err(error)));
+            core.answer(to, Answer::Read(Err(error)));
             return;
         };
         let aborted = match partition.ledger().filter(|_| op.is_read_committed) {
             // Deletion or compaction overtook the disk read, so the ledger no longer knows which records are aborted.
-            Some(ledger) if ledger.forgotten > op.forgotten.max(op.from) => return self.read(to, slot, op),
+            Some(ledger) if ledger.forgotten > op.forgotten.max(op.from) => {
+                return self.read(core, tier, to, slot, op);
+            }
             Some(ledger) => ledger.aborted_among(&records),
             None => Vec::new(),
         };
@@ -242,57 +235,61 @@ impl Replicas {
         } else if watching {
             partition.waiters.watch(end.max(op.from), to);
         }
-        self.stats.bytes_read += bytes as u64;
-        self.usage.charge(self.now, Some(partition.id), bytes);
+        core.stats.bytes_read += bytes as u64;
+        core.usage.charge(core.now, Some(partition.id), bytes);
         let out = ReadOut { records, watching, aborted, ..ends_of(partition) };
-        self.answer(to, Answer::Read(Ok(out)));
+        core.answer(to, Answer::Read(Ok(out)));
     }
 
     /// Completes a disk read. If the read was for a replication stream, returns the read and its result for the caller
     /// to handle. Otherwise returns `None`.
     pub fn on_read(
         &mut self,
+        core: &mut ReplicaCore,
+        tier: &TieredReplicas,
         ticket: u64,
         result: Result<Vec<Bytes>, ReadFault>,
     ) -> Option<(StreamRead, Result<Vec<Bytes>, ReadFault>)> {
-        let pending = self.reads.pending.remove(&ticket).expect("the log answers each ticket once");
+        let pending = self.pending.remove(&ticket).expect("the log answers each ticket once");
         let PendingDiskRead { slot, continuation } = pending;
-        match (result.and_then(|batches| self.trim_foreign_batches(slot, batches)), continuation) {
+        match (result.and_then(|batches| trim_foreign_batches(core, slot, batches)), continuation) {
             (result, ReadContinuation::Stream(read)) => return Some((read, result)),
-            (result, ReadContinuation::Repair(why)) => self.repair_reads.push_back((slot, why, result)),
+            (result, ReadContinuation::Repair(why)) => self.for_repair.push_back((slot, why, result)),
             // A deletion overtook the read, and the storage may have skipped the deleted records like a gap.
             (Ok(_), ReadContinuation::Read(to, op))
-                if self.partitions.get(slot).is_some_and(|p| op.from < p.log_start()) =>
+                if core.partitions.get(slot).is_some_and(|p| op.from < p.log_start()) =>
             {
-                self.read(to, slot, op);
+                self.read(core, tier, to, slot, op);
             }
-            (Ok(records), ReadContinuation::Read(to, op)) => self.finish_read(to, slot, op, records),
+            (Ok(records), ReadContinuation::Read(to, op)) => {
+                self.finish_read(core, tier, to, slot, op, records)
+            }
             (Ok(records), ReadContinuation::Search(to, mut search)) => {
                 search.take(records.into_iter().next());
-                self.search(to, slot, search);
+                self.search(core, tier, to, slot, search);
             }
             // The records were deleted during the read, so the request is repeated on the present log.
-            (Err(ReadFault::Gone), ReadContinuation::Read(to, op)) if self.partitions.get(slot).is_some() => {
-                self.read(to, slot, op);
+            (Err(ReadFault::Gone), ReadContinuation::Read(to, op)) if core.partitions.get(slot).is_some() => {
+                self.read(core, tier, to, slot, op);
             }
             (Err(ReadFault::Gone), ReadContinuation::Search(to, search))
-                if self.partitions.get(slot).is_some() =>
+                if core.partitions.get(slot).is_some() =>
             {
-                self.search(to, slot, search);
+                self.search(core, tier, to, slot, search);
             }
             (Err(failed), continuation) => {
                 // A hole was logged when it was found.
                 if let Some(partition) =
-                    self.partitions.get(slot).filter(|_| !matches!(failed, ReadFault::Hole { .. }))
+                    core.partitions.get(slot).filter(|_| !matches!(failed, ReadFault::Hole { .. }))
                 {
-                    tracing::error!(partition = %self.named(partition.id), %failed, "the log could not be read");
+                    tracing::error!(partition = %core.named(partition.id), %failed, "the log could not be read");
                 }
-                let error = self.read_error(slot, &failed);
+                let error = core.read_error(slot, &failed);
                 match continuation {
                     ReadContinuation::Read(to, _) => {
-                        self.answer(to, Answer::Read(Err(ReadError { error, ends: None })))
+                        core.answer(to, Answer::Read(Err(ReadError { error, ends: None })))
                     }
-                    ReadContinuation::Search(to, _) => self.answer(to, Answer::Located(Err(error))),
+                    ReadContinuation::Search(to, _) => core.answer(to, Answer::Located(Err(error))),
                     ReadContinuation::Stream(_) | ReadContinuation::Repair(_) => {
                         unreachable!("handled above")
                     }
@@ -302,59 +299,69 @@ impl Replicas {
         None
     }
 
-    /// Returns the batches from the disk up to the first one of another history, or a fault if none is left (rule R62).
-    fn trim_foreign_batches(&mut self, slot: Slot, mut batches: Vec<Bytes>) -> Result<Vec<Bytes>, ReadFault> {
-        let Some(history) = self.partitions.get(slot).and_then(Partition::history) else {
-            return Ok(batches);
-        };
-        let is_foreign = |batch: &Bytes| batch::is_foreign(batch, |offset| history.epoch_of(offset));
-        match batches.iter().position(is_foreign) {
-            None => {}
-            Some(0) => {
-                let base = batch::parse_header(&batches[0]).ok().and_then(|header| header.base());
-                return Err(self.storage.on_foreign_batch(slot, base.expect("a read checks its batches")));
-            }
-            Some(own) => batches.truncate(own),
-        }
-        Ok(batches)
-    }
-
     /// Finds the first record before `below` whose timestamp is `timestamp_ms` or later.
-    pub(super) fn locate_at_or_after(&mut self, to: ReplyTo, slot: Slot, timestamp_ms: i64, below: Offset) {
-        let high_watermark = self.partitions[slot].high_watermark();
-        self.search(to, slot, TimestampSearch::first_at_or_after(timestamp_ms, high_watermark).before(below));
+    fn locate_at_or_after(
+        &mut self,
+        core: &mut ReplicaCore,
+        tier: &TieredReplicas,
+        to: ReplyTo,
+        slot: Slot,
+        timestamp_ms: i64,
+        below: Offset,
+    ) {
+        let high_watermark = core.partitions[slot].high_watermark();
+        self.search(
+            core,
+            tier,
+            to,
+            slot,
+            TimestampSearch::first_at_or_after(timestamp_ms, high_watermark).before(below),
+        );
     }
 
     /// Finds the record with the largest timestamp among those before the offset `below`. The first one wins a tie.
-    pub(super) fn locate_max_timestamp(&mut self, to: ReplyTo, slot: Slot, below: Offset) {
+    fn locate_max_timestamp(
+        &mut self,
+        core: &mut ReplicaCore,
+        tier: &TieredReplicas,
+        to: ReplyTo,
+        slot: Slot,
+        below: Offset,
+    ) {
         // Until the high watermark has reached the start of this leader epoch,
         // records above it may be committed and have a larger timestamp.
-        let high_watermark = match self.partitions[slot].latest() {
+        let high_watermark = match core.partitions[slot].latest() {
             Ok(latest) => latest,
-            Err(error) => return self.answer(to, Answer::Located(Err(error))),
+            Err(error) => return core.answer(to, Answer::Located(Err(error))),
         };
-        let upto_ms = self.storage.largest_timestamp(slot, below).unwrap_or(i64::MIN);
-        self.search(to, slot, TimestampSearch::largest(upto_ms, high_watermark).before(below));
+        let upto_ms = core.storage.largest_timestamp(slot, below).unwrap_or(i64::MIN);
+        self.search(core, tier, to, slot, TimestampSearch::largest(upto_ms, high_watermark).before(below));
     }
 
     /// Runs a timestamp search and sends its answer. If a lookup needs a disk read, the search is suspended until that
     /// read completes.
-    fn search(&mut self, to: ReplyTo, slot: Slot, mut search: TimestampSearch) {
+    fn search(
+        &mut self,
+        core: &mut ReplicaCore,
+        tier: &TieredReplicas,
+        to: ReplyTo,
+        slot: Slot,
+        mut search: TimestampSearch,
+    ) {
         while let Some(timestamp_ms) = search.next_lookup() {
-            let ticket = self.reads.next_ticket();
-            match self.storage.find_timestamp(self.now, slot, timestamp_ms, search.below, ticket) {
+            let ticket = self.next_ticket();
+            match core.storage.find_timestamp(core.now, slot, timestamp_ms, search.below, ticket) {
                 FoundBatch::Nothing => search.take(None),
                 FoundBatch::Memory(bytes) => search.take(Some(bytes)),
                 FoundBatch::Later => {
-                    self.stats.reads_from_disk += 1;
-                    self.reads
-                        .wait(PendingDiskRead { slot, continuation: ReadContinuation::Search(to, search) });
+                    core.stats.reads_from_disk += 1;
+                    self.wait(PendingDiskRead { slot, continuation: ReadContinuation::Search(to, search) });
                     return;
                 }
             }
         }
-        let Some(partition) = self.partitions.get(slot) else {
-            return self.answer(to, Answer::Located(Err(PartitionError::NotOwned)));
+        let Some(partition) = core.partitions.get(slot) else {
+            return core.answer(to, Answer::Located(Err(PartitionError::NotOwned)));
         };
         let result = match search.found(partition.log_start().max(partition.first_offset())) {
             Some(found) => Ok(Some(Located {
@@ -369,9 +376,106 @@ impl Replicas {
         let found_ms = result.ok().flatten().and_then(|found| found.timestamp_ms);
         match older.and_then(|tiered| search.rival_ms(tiered.newest_ms, found_ms)) {
             Some(at_ms) => {
-                self.pass_to_tier(to, slot, TierJob::Search { at_ms, below: search.below, local: result })
+                tier.pass_on(core, to, slot, TierJob::Search { at_ms, below: search.below, local: result })
             }
-            None => self.answer(to, Answer::Located(result)),
+            None => core.answer(to, Answer::Located(result)),
         }
     }
+
+    pub(super) fn locate(
+        &mut self,
+        core: &mut ReplicaCore,
+        tier: &TieredReplicas,
+        to: ReplyTo,
+        slot: Slot,
+        at: Locate,
+        is_committed: bool,
+    ) {
+        let partition = &core.partitions[slot];
+        let below = visible_end(partition, is_committed);
+        let end_of_log =
+            |offset| Located { offset, timestamp_ms: None, leader_epoch: partition.epoch_of(offset) };
+        let result = match at {
+            Locate::Earliest => {
+                let mut first = end_of_log(partition.first_offset());
+                first.leader_epoch =
+                    first.leader_epoch.or(partition.tiered.as_ref().and_then(|of| of.first_epoch));
+                Ok(Some(first))
+            }
+            Locate::Latest => partition.latest().map(|_| Some(end_of_log(below))),
+            Locate::LargestTimestamp => return self.locate_max_timestamp(core, tier, to, slot, below),
+            Locate::Timestamp(timestamp_ms) => {
+                return self.locate_at_or_after(core, tier, to, slot, timestamp_ms, below);
+            }
+        };
+        core.answer(to, Answer::Located(result));
+    }
+}
+
+/// Returns the offset after the last record in `records`.
+fn end_of(records: &[Bytes]) -> Option<Offset> {
+    let header = batch::parse_header(records.last()?).ok()?;
+    Some(header.base()?.plus(header.offsets()))
+}
+
+/// Returns the last stable offset for a `read_committed` consumer, and the high watermark for any other.
+fn visible_end(partition: &Partition, is_read_committed: bool) -> Offset {
+    if is_read_committed { partition.last_stable() } else { partition.high_watermark() }
+}
+
+fn consumer_ends(partition: &Partition) -> ReadEnds {
+    ReadEnds { high_watermark: partition.high_watermark(), log_start: partition.first_offset() }
+}
+
+/// Returns a read result that has the partition's current offsets but no records.
+fn ends_of(partition: &Partition) -> ReadOut {
+    let ReadEnds { high_watermark, log_start } = consumer_ends(partition);
+    let first_unstable = Some(partition.last_stable()).filter(|stable| *stable < high_watermark);
+    ReadOut { high_watermark, log_start, first_unstable, ..ReadOut::default() }
+}
+
+/// Serves a read of a tiered partition that begins before the local log.
+fn read_history(core: &mut ReplicaCore, tier: &TieredReplicas, to: ReplyTo, slot: Slot, op: ReadOp) {
+    let partition = &core.partitions[slot];
+    // A follower may hear of its leader's log start before it hears of the upload that allowed it.
+    let of_follower = partition.follower().and(partition.tiered.as_ref()).map(|tiered| tiered.start);
+    let error = match partition.readable(op.current_epoch, partition.log_start(), op.from_follower) {
+        Err(error) => error,
+        Ok(_) if op.from < of_follower.unwrap_or(partition.first_offset()) => {
+            PartitionError::OffsetOutOfRange
+        }
+        Ok(_) => {
+            let ReadOp { from, bytes_max, first_whole, is_read_committed, .. } = op;
+            let job = TierJob::Read {
+                from,
+                bytes_max,
+                first_whole,
+                is_committed: is_read_committed,
+                ends: ends_of(partition),
+            };
+            return tier.pass_on(core, to, slot, job);
+        }
+    };
+    core.answer(to, Answer::Read(Err(ReadError { error, ends: Some(consumer_ends(partition)) })));
+}
+
+/// Returns the batches from the disk up to the first one of another history, or a fault if none is left (rule R62).
+fn trim_foreign_batches(
+    core: &mut ReplicaCore,
+    slot: Slot,
+    mut batches: Vec<Bytes>,
+) -> Result<Vec<Bytes>, ReadFault> {
+    let Some(history) = core.partitions.get(slot).and_then(Partition::history) else {
+        return Ok(batches);
+    };
+    let is_foreign = |batch: &Bytes| batch::is_foreign(batch, |offset| history.epoch_of(offset));
+    match batches.iter().position(is_foreign) {
+        None => {}
+        Some(0) => {
+            let base = batch::parse_header(&batches[0]).ok().and_then(|header| header.base());
+            return Err(core.storage.on_foreign_batch(slot, base.expect("a read checks its batches")));
+        }
+        Some(own) => batches.truncate(own),
+    }
+    Ok(batches)
 }

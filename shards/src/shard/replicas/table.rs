@@ -57,11 +57,11 @@ impl ReplicaTable {
         })
     }
 
-    pub fn put(&mut self, slot: Slot, mut partition: Box<Partition>) {
+    pub fn insert(&mut self, slot: Slot, mut partition: Box<Partition>) {
         partition.producer_expiry = self.producer_expiry;
         let at = slot.0 as usize;
         self.slots.resize_with(self.slots.len().max(at + 1), || None);
-        self.slots[at] = Some(partition);
+        assert!(self.slots[at].replace(partition).is_none(), "a slot is never used for a second replica");
     }
 
     pub fn take(&mut self, slot: Slot) -> Option<Box<Partition>> {
@@ -85,6 +85,10 @@ impl ReplicaTable {
     /// Records that a log has unflushed records before offset `end`. They become durable when the journal flush reaches
     /// position `marker`.
     pub fn note_flushing(&mut self, marker: Marker, slot: Slot, end: Offset) {
+        assert!(
+            self.flushing.back().is_none_or(|(last, ..)| *last <= marker),
+            "appends come in journal order"
+        );
         match self.flushing.back_mut() {
             Some((m, s, e)) if *m == marker && *s == slot => *e = end,
             _ => self.flushing.push_back((marker, slot, end)),

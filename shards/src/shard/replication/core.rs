@@ -81,7 +81,7 @@ impl ReplicationCore {
     /// changed shards, the older of the two may have arrived last.
     pub fn displace(&mut self, replicas: &Replicas, (conn, handle): (ConnId, Handle), by: ConnId) {
         if conn != by {
-            self.refuse(conn, handle, Refusal::Moved { shard: replicas.shard });
+            self.refuse(conn, handle, Refusal::Moved { shard: replicas.core.shard });
         }
     }
 

@@ -88,7 +88,7 @@ impl Drains {
                 return;
             }
             Some(DrainStage::Requested(_)) => {
-                DrainStage::paused(core.now, replicas.partitions[slot].log_end())
+                DrainStage::paused(core.now, replicas.core.partitions[slot].log_end())
             }
             Some(stage) => stage,
             None => {
@@ -104,7 +104,7 @@ impl Drains {
     pub fn end(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) {
         if let Some(drain) = self.all.remove(&slot) {
             core.timers.cancel(ReplicationTimer::Drain(slot));
-            replicas.resume_appends(drain.partition);
+            replicas.paused.resume(drain.partition);
         }
     }
 
@@ -117,7 +117,7 @@ impl Drains {
         replicas: &mut Replicas,
     ) {
         if !self.all.is_empty() {
-            for slot in replicas.changed.clone() {
+            for slot in replicas.core.changed.clone() {
                 self.step(core, health, replicas, slot);
             }
         }
@@ -131,7 +131,7 @@ impl Drains {
         slot: Slot,
     ) {
         let Some(drain) = self.all.get_mut(&slot) else { return };
-        replicas.expire_paused(drain.partition);
+        replicas.paused.expire(&mut replicas.core, drain.partition);
         match (drain.stage, drain.succession.to) {
             (DrainStage::Requested(request), _) => self.request(core, slot, request),
             (DrainStage::Approaching { until, .. } | DrainStage::Paused { until, .. }, Some(to))
@@ -154,10 +154,10 @@ impl Drains {
         slot: Slot,
     ) {
         let Some(drain) = self.all.get(&slot) else { return };
-        let (partition, mut stage) = (&replicas.partitions[slot], drain.stage);
+        let (partition, mut stage) = (&replicas.core.partitions[slot], drain.stage);
         let (id, epoch, early_acked_end) = (drain.partition, drain.epoch, partition.early_acked_end);
         if partition.leads() != Some(epoch) {
-            return replicas.resume_appends(id);
+            return replicas.paused.resume(id);
         }
         let has_reached =
             |end: Offset| is_ready_to_succeed(core.now, health, replicas, slot, &drain.succession, end);
@@ -182,10 +182,10 @@ impl Drains {
             DrainStage::Due(at) => core.timers.set(timer, at),
             DrainStage::Approaching { .. } => core.timers.set_at_latest(timer, core.now + RETRY),
             DrainStage::Paused { until, .. } => {
-                replicas.pause_appends(id, epoch);
+                replicas.paused.pause(&mut replicas.core, id, epoch);
                 core.timers.set(timer, if successor.is_some() { until } else { core.now + RETRY });
             }
-            DrainStage::Requested(_) => replicas.pause_appends(id, epoch),
+            DrainStage::Requested(_) => replicas.paused.pause(&mut replicas.core, id, epoch),
         }
         if let Some(to) = successor.filter(|_| is_drained) {
             self.request_succession(core, replicas, slot, to, HandoverReason::Drained);
@@ -200,7 +200,7 @@ impl Drains {
         slot: Slot,
         planned: NodeId,
     ) {
-        let partition = &replicas.partitions[slot];
+        let partition = &replicas.core.partitions[slot];
         let followers = partition
             .in_sync()
             .into_iter()
@@ -210,7 +210,7 @@ impl Drains {
             .min_by_key(|it| (it.records, it.node != planned));
         let to = best.map_or(planned, |best| best.node);
         if best.is_none_or(|best| best.records > 0) {
-            let name = replicas.named(partition.id);
+            let name = replicas.core.named(partition.id);
             core.log_event(LogLineKind::Undrained, format_args!(
                 "{name}: passing the lead to node {to}, which has not caught up within {WAIT_MAX:?}, because this node \
                  stops; records that were written with acks=1 may be lost"
@@ -228,12 +228,12 @@ impl Drains {
         );
         let id = drain.partition;
         drain.stage = DrainStage::Due(core.now + PUT_OFF);
-        replicas.resume_appends(id);
+        replicas.paused.resume(id);
         core.timers.set(ReplicationTimer::Drain(slot), core.now + PUT_OFF);
         core.log_event(LogLineKind::PutOff, format_args!(
             "{}: putting off a planned change for {PUT_OFF:?}, because node {to}, which is to lead, or another replica \
              that stays is behind or damaged",
-            replicas.named(id)
+            replicas.core.named(id)
         ));
     }
 
@@ -246,7 +246,7 @@ impl Drains {
         reason: HandoverReason,
     ) {
         let drain = &self.all[&slot];
-        let epochs = (drain.epoch, replicas.partitions[slot].partition_epoch());
+        let epochs = (drain.epoch, replicas.core.partitions[slot].partition_epoch());
         let registration = core.peers.status(to).map(|status| status.epoch).unwrap_or_default();
         self.request(
             core,
@@ -277,7 +277,7 @@ fn is_ready_to_succeed(
     succession: &Succession,
     end: Offset,
 ) -> bool {
-    let partition = &replicas.partitions[slot];
+    let partition = &replicas.core.partitions[slot];
     let (Some(in_sync), Some(to)) = (partition.in_sync(), succession.to) else { return false };
     let ends = |node: NodeId| in_sync.ends(node).unwrap_or_default();
     ends(to).of(partition.durability()) >= end

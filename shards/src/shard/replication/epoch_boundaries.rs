@@ -29,7 +29,7 @@ pub(super) fn request_epochs_if_unconfirmed(
     answers: &[HeldSubscription],
     leader: Option<(ConnId, Handle)>,
 ) -> bool {
-    if !replicas.storage.has_unconfirmed_epochs(slot) {
+    if !replicas.core.storage.has_unconfirmed_epochs(slot) {
         return false;
     }
     let serves_epochs = |conn| core.peer_supports(conn, |peer| peer.supports_veto);
@@ -41,7 +41,7 @@ pub(super) fn request_epochs_if_unconfirmed(
     let of_candidate = best.map(|(answer, _)| answer.id());
     let source = of_candidate.or(leader.filter(|&(conn, _)| serves_epochs(conn)));
     let Some((conn, handle)) = source else {
-        replicas.storage.confirm_epochs(slot);
+        replicas.core.storage.confirm_epochs(slot);
         return false;
     };
     core.streams
@@ -60,9 +60,9 @@ pub(super) fn send_epochs(
     slot: Slot,
     (conn, handle): (ConnId, Handle),
 ) {
-    let epochs = match replicas.storage.has_unconfirmed_epochs(slot) {
+    let epochs = match replicas.core.storage.has_unconfirmed_epochs(slot) {
         true => EpochsResponse::default(),
-        false => replicas.partitions[slot].exact_epochs(),
+        false => replicas.core.partitions[slot].exact_epochs(),
     };
     core.streams
         .encoder_for(conn)
@@ -77,7 +77,7 @@ pub(super) fn adopt_epochs(
     slot: Slot,
     epochs: &EpochsResponse,
 ) -> Option<Offset> {
-    let partition = &mut replicas.partitions[slot];
+    let partition = &mut replicas.core.partitions[slot];
     assert!(!partition.is_leader(), "a leader's epochs are confirmed");
     marks::reach(RareBranch::EpochsCompared);
     let offset = partition.adopt_epochs(epochs)?;
@@ -85,7 +85,7 @@ pub(super) fn adopt_epochs(
     let (id, start) = (partition.id, partition.log_start());
     core.log_event(LogLineKind::Reread, format_args!(
         "{}: the leader epochs in the segments differ from another replica's, from offset {offset} on; checking \
-         the log against those", replicas.named(id)
+         the log against those", replicas.core.named(id)
     ));
     Some(start)
 }

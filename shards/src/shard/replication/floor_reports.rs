@@ -22,7 +22,7 @@ pub(super) struct FloorReports {
 impl FloorReports {
     #[inline]
     pub fn report_change(&mut self, core: &mut ReplicationCore, replicas: &Replicas) {
-        if self.is_below_floor != replicas.storage.is_below_floor() {
+        if self.is_below_floor != replicas.core.storage.is_below_floor() {
             self.is_below_floor = !self.is_below_floor;
             core.streams.conns().into_iter().for_each(|conn| self.send(core, conn));
         }

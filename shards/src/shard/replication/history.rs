@@ -43,7 +43,7 @@ pub(super) fn continue_history(
     slot: Slot,
     epoch: LeaderEpoch,
 ) -> bool {
-    let partition = &replicas.partitions[slot];
+    let partition = &replicas.core.partitions[slot];
     let Some(end) = partition.history_end_if_apart() else { return true };
     let (id, log) = (partition.id, partition.log_start()..partition.log_end());
     let reason = if partition.tiered.is_some() {
@@ -62,7 +62,7 @@ pub(super) fn continue_history(
         LogLineKind::Emptied,
         format_args!(
             "{}: restarting the log at {end}, where {reason}; it ended at {}",
-            replicas.named(id),
+            replicas.core.named(id),
             log.end
         ),
     );

@@ -98,7 +98,7 @@ impl InboundStreams {
         let worth = window / CATCH_UP_SHARE / 4;
         let Some(inbox) = self.all.get_mut(&conn).filter(|inbox| inbox.consumed > worth) else { return };
         let mut kept = 0;
-        if !replicas.storage.has_slack() {
+        if !replicas.core.storage.has_slack() {
             kept = window.div_ceil(CATCH_UP_SHARE);
             core.timers.set(ReplicationTimer::Stalled, core.now + APPEND_RETRY_DELAY);
         }

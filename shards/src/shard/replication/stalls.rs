@@ -59,7 +59,7 @@ impl DiskStalls {
     pub fn watch_disk(&mut self, core: &mut ReplicationCore, replicas: &Replicas) {
         if !self.is_watching
             && !core.streams.is_empty()
-            && let Some(since) = replicas.flushing_since()
+            && let Some(since) = replicas.flushes.oldest()
             && core.peers.any_reports_stalls()
         {
             assert!(self.since.is_none(), "a disk that stands still is watched");
@@ -70,14 +70,14 @@ impl DiskStalls {
 
     pub fn check_disk(&mut self, core: &mut ReplicationCore, leading: &Leading, replicas: &mut Replicas) {
         assert!(self.is_watching, "only a watch sets the timer");
-        let overdue = replicas.flushing_since().filter(|&since| since + FLUSH_OVERDUE <= core.now);
+        let overdue = replicas.flushes.oldest().filter(|&since| since + FLUSH_OVERDUE <= core.now);
         // A process that was paused sees its timers before its completions, so one look is not enough.
         let stalled = std::mem::replace(&mut self.overdue, overdue).filter(|_| overdue.is_some());
         self.is_watching = overdue.is_some();
         if overdue.is_some() {
             core.timers.set(ReplicationTimer::Disk, core.now + CHECK_EVERY);
         }
-        let shard = replicas.shard;
+        let shard = replicas.core.shard;
         match (self.since, stalled) {
             (None, None) => return,
             (None, Some(since)) => {
@@ -102,7 +102,7 @@ impl DiskStalls {
                 encoder.repair(Handle(0), RepairMessage::Stalled);
             }
         }
-        for slot in replicas.partitions.taken() {
+        for slot in replicas.core.partitions.taken() {
             self.resign_if_stalled(core, leading, replicas, slot);
         }
     }
@@ -117,10 +117,10 @@ impl DiskStalls {
         slot: Slot,
     ) {
         if self.since.is_none() {
-            replicas.partitions[slot].set_resigning(false);
+            replicas.core.partitions[slot].set_resigning(false);
             return;
         }
-        let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
+        let Some(in_sync) = replicas.core.partitions[slot].in_sync() else { return };
         let successor = in_sync.flushed_past_leader().find_map(|node| {
             let (follower, log) = leading.log_infos(slot).find(|(follower, _)| follower.node == node)?;
             let is_fit =
@@ -128,13 +128,13 @@ impl DiskStalls {
             Some(follower).filter(|_| is_fit && core.peer_supports(follower.conn, |peer| peer.reports_stalls))
         });
         let Some(successor) = successor else { return };
-        let has_changed = replicas.partitions[slot].set_resigning(true);
+        let has_changed = replicas.core.partitions[slot].set_resigning(true);
         if let Some(encoder) = core.streams.encoder_for(successor.conn) {
             encoder.repair(successor.handle, RepairMessage::OfferLeadership);
         }
         if has_changed {
-            replicas.refuse_waiters(slot);
-            let (name, node) = (replicas.named(replicas.partitions[slot].id), successor.node);
+            replicas.core.refuse_waiters(slot);
+            let (name, node) = (replicas.core.named(replicas.core.partitions[slot].id), successor.node);
             core.log_event(
                 LogLineKind::Resigned,
                 format_args!(
@@ -175,7 +175,7 @@ impl DiskStalls {
         conn: ConnId,
     ) {
         self.mark_peer_stalled(core, conn, RESIGNATION_TTL);
-        let partition = &replicas.partitions[slot];
+        let partition = &replicas.core.partitions[slot];
         // The request holds for one partition epoch, so this replica is in the ISR if it is granted.
         if let Some(follower) = partition.follower().filter(|follower| follower.in_sync)
             && let Some(own) = core.peers.status(partition.node())

@@ -85,14 +85,18 @@ impl PendingVeto {
 
 /// Returns whether a follower refuses to truncate from `kept` on. It then asks for a comparison.
 pub(super) fn try_veto(core: &mut ReplicationCore, replicas: &Replicas, slot: Slot, kept: Offset) -> bool {
-    let partition = &replicas.partitions[slot];
+    let partition = &replicas.core.partitions[slot];
     let (Some(follower), Some(own)) = (partition.follower(), core.peers.status(partition.node())) else {
         return false;
     };
     // Such a log could not lead. One that the bucket contradicts would be emptied first (rule R55).
     let is_unfit = partition.derived_end().is_some() || partition.history_end_if_apart().is_some();
     let is_judged = matches!(partition.veto, Some(Veto::Raised(_) | Veto::Overruled));
-    if is_unfit || is_judged || !core.peers.all_support_veto() || !replicas.has_committed_from(slot, kept) {
+    if is_unfit
+        || is_judged
+        || !core.peers.all_support_veto()
+        || !replicas.core.has_committed_from(slot, kept)
+    {
         return false;
     }
     // A fenced node is not given the lead, so it waits with its one veto.

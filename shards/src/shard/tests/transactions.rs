@@ -30,7 +30,7 @@ fn of(Producer { id, epoch }: Producer, sequence: u32, record: &str) -> BatchBui
 
 impl Rig {
     fn replica(&self) -> &Partition {
-        self.shard.replicas.partitions.iter().next().unwrap()
+        self.shard.replicas.core.partitions.iter().next().unwrap()
     }
 
     fn offer(&mut self, producer: Producer, sequence: u32, record: &str) -> u64 {
@@ -67,7 +67,7 @@ impl Rig {
 
     pub(super) fn end(&mut self, producer: Producer, outcome: Outcome) -> EndTransactionRequest {
         let ending = EndTransactionRequest::Decided(producer, outcome, stamp(1, self.tokens + 1));
-        assert_eq!(self.mark(self.replica().leads().unwrap(), ending), None);
+        assert_eq!(self.notify_followers(self.replica().leads().unwrap(), ending), None);
         ending
     }
 

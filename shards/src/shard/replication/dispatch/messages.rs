@@ -55,7 +55,7 @@ impl ShardReplication {
         } else {
             self.leading.on_stream_opened(conn, peer);
         }
-        if replicas.is_stopping {
+        if replicas.core.is_stopping {
             return self.close_stream(conn, CloseReason::Stopping);
         }
         let link = (peer.node, peer.shard);
@@ -70,7 +70,7 @@ impl ShardReplication {
         for (older, _) in older {
             self.close_stream(older, CloseReason::Superseded);
         }
-        let hello = Hello { version: VERSION, batch_bytes_max: replicas.batch_bytes_max };
+        let hello = Hello { version: VERSION, batch_bytes_max: replicas.core.batch_bytes_max };
         if peer.leads {
             if !self.following.on_link_open(&mut self.core, link, conn, hello) {
                 self.close_stream(conn, CloseReason::Superseded);
@@ -163,8 +163,8 @@ impl ShardReplication {
         if progress.may_change_isr {
             self.maybe_expand_isr(replicas, progress.slot);
         }
-        replicas.settle(progress.slot);
-        replicas.finish_deletions();
+        replicas.answer_committed(progress.slot);
+        replicas.deletions.finish(&mut replicas.core);
         Ok(())
     }
 
@@ -332,7 +332,7 @@ impl ShardReplication {
             }
             FromLeader::Diverging { handle, epoch, end } => {
                 if let Some(slot) = following.asked(conn, handle) {
-                    let truncation = replicas.partitions[slot].truncation_for_divergence(epoch, end);
+                    let truncation = replicas.core.partitions[slot].truncation_for_divergence(epoch, end);
                     following.truncate(core, repairs, replicas, slot, truncation);
                 }
             }

@@ -56,7 +56,7 @@ impl Following {
         (conn, handle): (ConnId, Handle),
     ) {
         self.followed.entry(slot).and_modify(|followed| followed.owes_log_info = false);
-        let mut log_info = replicas.log_info(slot);
+        let mut log_info = replicas.core.log_info(slot);
         log_info.is_stale |= repairs.misses_tombstones(slot);
         log_info.relinquished_end.take_if(|_| !core.peer_supports(conn, |peer| peer.supports_veto));
         if core.peer_supports(conn, |peer| peer.repairs)
@@ -85,9 +85,9 @@ impl Following {
         ) {
             return;
         }
-        let removal = &mut replicas.partitions[slot].removal;
+        let removal = &mut replicas.core.partitions[slot].removal;
         removal.removable = removal.removable.max(leader_offsets.removable);
-        replicas.storage.on_removable(slot);
+        replicas.core.storage.on_removable(slot);
         if let Some(followed) = self.followed.get_mut(&slot) {
             followed.epoch_start = Some(leader_offsets.epoch_start);
         }
@@ -102,11 +102,11 @@ impl Following {
         slot: Slot,
         handle: Handle,
     ) -> Option<Ack> {
-        let (partition, followed) = (replicas.partitions.get_mut(slot)?, self.followed.get_mut(&slot)?);
-        let (ends, log_start) = (partition.ends(), replicas.storage.flushed_start(slot));
+        let (partition, followed) = (replicas.core.partitions.get_mut(slot)?, self.followed.get_mut(&slot)?);
+        let (ends, log_start) = (partition.ends(), replicas.core.storage.flushed_start(slot));
         let mut flushed_end = ends.flushed;
         if log_start < partition.log_start() {
-            core.after_flush.insert((replicas.storage.last_marker(), slot));
+            core.after_flush.insert((replicas.core.storage.last_marker(), slot));
             // An emptied log has only its new start to show for its end.
             if flushed_end == partition.log_start() {
                 flushed_end = log_start;
@@ -137,12 +137,13 @@ impl Following {
                 partition.join(epoch);
                 // A full disk must not hold up a partition whose whole ISR has every committed record.
                 followed.join = replicas
+                    .core
                     .storage
                     .mark_joined(core.now, slot, epoch)
                     .or((!has_quorum).then_some(Marker(0)));
             }
             match followed.join {
-                Some(marker) if replicas.storage.is_flushed(marker) => {}
+                Some(marker) if replicas.core.storage.is_flushed(marker) => {}
                 join => {
                     core.after_flush.extend(join.map(|marker| (marker, slot)));
                     if join.is_none() {
@@ -158,7 +159,7 @@ impl Following {
             && followed.is_accepted
             && reached >= followed.committed.max(followed.epoch_start.unwrap_or_default())
         {
-            replicas.change_trust(slot, TrustTransition::CaughtUp);
+            replicas.core.change_trust(slot, TrustTransition::CaughtUp);
         }
         Some(Ack { handle, log_start, log_end: ends.log, flushed_end })
     }

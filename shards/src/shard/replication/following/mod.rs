@@ -108,14 +108,14 @@ impl Following {
     ) {
         let remembered = self.followed.get(&slot).map(|followed| followed.link);
         self.unfollow(core, repairs, slot);
-        let Some(&Follower { leader, .. }) = replicas.partitions.get(slot).and_then(Partition::follower)
+        let Some(&Follower { leader, .. }) = replicas.core.partitions.get(slot).and_then(Partition::follower)
         else {
             return;
         };
-        if replicas.is_stopping {
+        if replicas.core.is_stopping {
             return;
         }
-        let link = remembered.filter(|(node, _)| *node == leader).unwrap_or((leader, replicas.shard));
+        let link = remembered.filter(|(node, _)| *node == leader).unwrap_or((leader, replicas.core.shard));
         self.follow_over(slot, link);
     }
 
@@ -174,7 +174,7 @@ impl Following {
         repairs: &Repairs,
         replicas: &Replicas,
     ) -> Option<ConnId> {
-        if replicas.is_stopping {
+        if replicas.core.is_stopping {
             self.links.drop_tasks();
         }
         loop {
@@ -198,7 +198,7 @@ impl Following {
         conn: ConnId,
         slot: Slot,
     ) {
-        let Some(partition) = replicas.partitions.get(slot) else { return };
+        let Some(partition) = replicas.core.partitions.get(slot) else { return };
         let Some(follower) = partition.follower() else { return };
         let (offset, last_epoch) = partition.position();
         let (partition, leader_epoch) = (partition.id, follower.epoch);

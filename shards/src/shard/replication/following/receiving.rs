@@ -38,7 +38,8 @@ impl Following {
         ends: ReadEnds,
     ) {
         if let Some(slot) = self.asked(conn, handle)
-            && let Some(&Follower { epoch, .. }) = replicas.partitions.get(slot).and_then(|it| it.follower())
+            && let Some(&Follower { epoch, .. }) =
+                replicas.core.partitions.get(slot).and_then(|it| it.follower())
         {
             self.apply_leader_watermarks(core, replicas, slot, epoch, ends);
         }
@@ -54,7 +55,7 @@ impl Following {
         epoch: LeaderEpoch,
     ) -> Option<Slot> {
         let slot = self.asked(conn, handle)?;
-        let follower = replicas.partitions.get(slot)?.follower()?;
+        let follower = replicas.core.partitions.get(slot)?.follower()?;
         (follower.epoch == epoch).then_some(slot)
     }
 
@@ -96,7 +97,7 @@ impl Following {
                 self.links.add(next, slot, wait.map(|wait| core.now + wait));
             }
             Refusal::OutOfRange { start, end } => {
-                let partition = &replicas.partitions[slot];
+                let partition = &replicas.core.partitions[slot];
                 let truncation = partition.truncation_for_range(start, end);
                 self.truncate(core, repairs, replicas, slot, truncation);
             }
@@ -124,10 +125,10 @@ impl Following {
         slot: Slot,
         truncation: Truncation,
     ) {
-        let partition = &replicas.partitions[slot];
+        let partition = &replicas.core.partitions[slot];
         let (end, high_watermark) = (partition.log_end(), partition.high_watermark());
         let Some(&Follower { epoch, in_sync: is_in_sync, .. }) = partition.follower() else { return };
-        let name = replicas.named(partition.id).to_string();
+        let name = replicas.core.named(partition.id).to_string();
         let (Truncation::Cut { end: kept } | Truncation::Anew { start: kept }) = truncation;
         if try_veto(core, replicas, slot, kept) || !repairs.may_truncate(core, replicas, slot, kept, epoch) {
             return self.resubscribe(core, slot, false);
@@ -182,16 +183,16 @@ impl Following {
         epoch: LeaderEpoch,
         ends: ReadEnds,
     ) {
-        let Some(partition) = replicas.partitions.get_mut(slot) else { return };
+        let Some(partition) = replicas.core.partitions.get_mut(slot) else { return };
         let learnt = partition.learn(epoch, ends);
         if let Some(start) = learnt.start
-            && replicas.storage.advance_start(core.now, slot, start).is_ok()
+            && replicas.core.storage.advance_start(core.now, slot, start).is_ok()
         {
-            replicas.partitions[slot].start_at(start);
+            replicas.core.partitions[slot].start_at(start);
             self.schedule_ack(slot);
         }
         if learnt.moved {
-            replicas.settle(slot);
+            replicas.answer_committed(slot);
         }
     }
 
@@ -214,8 +215,8 @@ impl Following {
                 }
                 Err(error) => {
                     core.counters.misfits += 1;
-                    let partition = replicas.partitions.get(slot).map(|p| p.id).unwrap_or_default();
-                    let name = replicas.named(partition);
+                    let partition = replicas.core.partitions.get(slot).map(|p| p.id).unwrap_or_default();
+                    let name = replicas.core.named(partition);
                     tracing::warn!(
                         "{name}: refusing records from the leader and fetching them again: {error}"
                     );
@@ -231,9 +232,9 @@ impl Following {
             followed.tries = 0;
         }
         self.apply_leader_watermarks(core, replicas, slot, epoch, ends);
-        if replicas.partitions.get(slot).is_some_and(|p| p.durability() == Durability::Replicated) {
-            if replicas.must_throttle_leader(slot) {
-                core.after_flush.insert((replicas.storage.last_marker(), slot));
+        if replicas.core.partitions.get(slot).is_some_and(|p| p.durability() == Durability::Replicated) {
+            if replicas.pacing.must_throttle_leader(&replicas.core, slot) {
+                core.after_flush.insert((replicas.core.storage.last_marker(), slot));
             } else {
                 self.schedule_ack(slot);
             }

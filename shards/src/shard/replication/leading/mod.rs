@@ -292,7 +292,7 @@ impl Leading {
                 self.outbound.get_mut(&conn).and_then(|out| out.subs.get_mut(&handle)).filter(|s| s.is_held)
             {
                 (sub.is_held, sub.is_busy) = (false, false);
-                replicas.mark(slot);
+                replicas.core.notify_followers(slot);
             }
         }
     }
@@ -310,16 +310,16 @@ impl Leading {
             return Err(StreamError::Impossible("a subscription handle that is already in use"));
         }
         core.counters.subscriptions += 1;
-        let reason = match replicas.slot(asked.partition) {
+        let reason = match replicas.core.slot(asked.partition) {
             None => {
-                let owner = replicas.topics.as_ref().and_then(|topics| topics.owner(asked.partition));
-                match owner.filter(|&owner| owner != replicas.shard) {
+                let owner = replicas.core.topics.as_ref().and_then(|topics| topics.owner(asked.partition));
+                match owner.filter(|&owner| owner != replicas.core.shard) {
                     Some(shard) => Refusal::Moved { shard },
                     None => Refusal::NotLeader,
                 }
             }
-            Some(slot) if self.frozen == Some(slot) => Refusal::Moved { shard: replicas.shard },
-            Some(_) if replicas.is_stopping || replicas.is_lease_over() => Refusal::Unavailable,
+            Some(slot) if self.frozen == Some(slot) => Refusal::Moved { shard: replicas.core.shard },
+            Some(_) if replicas.core.is_stopping || replicas.core.is_lease_over() => Refusal::Unavailable,
             Some(slot) => return Ok(Some(slot)),
         };
         core.refuse(conn, asked.handle, reason);
@@ -339,7 +339,7 @@ impl Leading {
         assert_ne!(self.frozen, Some(slot), "a replica that leaves the shard takes no subscription");
         let StreamPeer { node, epoch: registration, .. } = self.outbound[&conn].peer;
         let handle = asked.handle;
-        let partition = &mut replicas.partitions[slot];
+        let partition = &mut replicas.core.partitions[slot];
         match partition.follow(node, registration, asked) {
             SubscribeOutcome::Accepted { epoch } => {
                 let ends = partition.read_ends();
@@ -374,11 +374,11 @@ impl Leading {
                 if let Some(encoder) = core.streams.encoder_for(conn) {
                     encoder.from_leader(FromLeader::Accepted { handle, leader_epoch: epoch, ends });
                 }
-                replicas.mark(slot);
+                replicas.core.notify_followers(slot);
                 return true;
             }
             SubscribeOutcome::Diverging { epoch, end } => {
-                let name = replicas.named(asked.partition);
+                let name = replicas.core.named(asked.partition);
                 core.log_event(LogLineKind::FollowerDiverged, format_args!(
                     "{name}: the log of node {node} diverges at or before offset {end}, where leader epoch {epoch} ends"
                 ));
@@ -424,7 +424,7 @@ impl Leading {
         replicas: &Replicas,
         slot: Slot,
     ) {
-        let Some(in_sync) = replicas.partitions.get(slot).and_then(Partition::in_sync) else { return };
+        let Some(in_sync) = replicas.core.partitions.get(slot).and_then(Partition::in_sync) else { return };
         let subscribers = self.subscribers.get(&slot).into_iter().flatten();
         let strangers: Vec<Subscriber> =
             subscribers.filter(|s| !in_sync.is_replica(s.node)).copied().collect();
@@ -451,13 +451,13 @@ impl Leading {
             return Err(StreamError::Impossible("an acknowledgement of records that were not sent"));
         }
         let ends = Ends { log: ack.log_end, flushed: ack.flushed_end };
-        let partition = &mut replicas.partitions[sub.slot];
+        let partition = &mut replicas.core.partitions[sub.slot];
         partition.on_follower_progress(core.now, node, registration, ends, ack.log_start);
         let is_in_sync = partition.in_sync().is_some_and(|in_sync| in_sync.counts(node));
         let owes_confirmation = partition.owes_confirmation();
         let waits_for_flushes = partition.durability() == Durability::Fsync;
         let safe = if waits_for_flushes { ack.flushed_end } else { ack.log_end };
-        replicas.tracer.on_acked(core.now, sub.slot, node, safe);
+        replicas.core.tracer.on_acked(core.now, sub.slot, node, safe);
         if let Some((_, _, sent)) = out
             .latency_sample
             .take_if(|(latency_sample, end, _)| *latency_sample == ack.handle && *end <= safe)
@@ -485,7 +485,7 @@ impl Leading {
                 ..observation::Stream::default()
             };
             let lag_of = |sub: &FollowerSubscription| {
-                let partition = replicas.partitions.get(sub.slot)?;
+                let partition = replicas.core.partitions.get(sub.slot)?;
                 partition.in_sync()?.followers(now, partition.log_end()).find(|lag| lag.node == out.peer.node)
             };
             for lag in out.subs.values().filter_map(lag_of) {
@@ -503,7 +503,7 @@ impl Leading {
     /// Returns the lag and acknowledgement latencies of each node that follows a partition led by this shard.
     pub fn follower_stats(&self, now: Instant, replicas: &Replicas) -> Vec<FollowerStats> {
         let mut followers: LiteMap<NodeId, FollowerStats> = LiteMap::new();
-        for partition in replicas.partitions.iter() {
+        for partition in replicas.core.partitions.iter() {
             let Some(in_sync) = partition.in_sync() else { continue };
             for lag in in_sync.followers(now, partition.log_end()) {
                 let of_node = followers.entry(lag.node).or_default();

@@ -12,17 +12,17 @@ impl Leading {
     /// Lets tombstones and markers go as far as all replicas have compacted (rule R39). No replica then holds a record
     /// that one of them deletes, so replicas may take ranges of their logs from each other.
     pub fn advance_tombstone_removal(&self, core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) {
-        let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
-        let own = replicas.log_info(slot).cleaned;
+        let Some(in_sync) = replicas.core.partitions[slot].in_sync() else { return };
+        let own = replicas.core.log_info(slot).cleaned;
         if own == Offset::ZERO || self.log_infos(slot).count() + 1 < in_sync.replicas() {
             return;
         }
         let removable = self.log_infos(slot).map(|(_, log_info)| log_info.cleaned).fold(own, Offset::min);
-        let removal = &mut replicas.partitions[slot].removal;
+        let removal = &mut replicas.core.partitions[slot].removal;
         if removable > removal.removable {
             marks::reach(RareBranch::RemovalAdvances);
             (removal.removable, removal.removed) = (removable, removal.removed.max(removable));
-            replicas.storage.on_removable(slot);
+            replicas.core.storage.on_removable(slot);
             self.broadcast_leader_offsets(core, replicas, slot);
         }
     }
@@ -40,7 +40,7 @@ pub(super) fn send_leader_offsets(
     slot: Slot,
     to: Subscriber,
 ) {
-    let partition = &replicas.partitions[slot];
+    let partition = &replicas.core.partitions[slot];
     if let (Some(epoch_start), Some(encoder)) = (partition.epoch_start(), core.streams.encoder_for(to.conn)) {
         let (removable, removed) = (partition.removal.removable, partition.removal.removed);
         encoder.repair(

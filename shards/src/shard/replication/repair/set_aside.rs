@@ -26,13 +26,13 @@ impl Repairs {
         kept: Offset,
         epoch: LeaderEpoch,
     ) -> bool {
-        let partition = &replicas.partitions[slot];
+        let partition = &replicas.core.partitions[slot];
         let kept = kept.max(partition.log_start());
         if kept >= partition.high_watermark() || !core.peers.compare_logs() {
             return true;
         }
         ensure_marked_suspect(core, replicas, slot)
-            && (!replicas.has_committed_from(slot, kept)
+            && (!replicas.core.has_committed_from(slot, kept)
                 || self.ensure_set_aside(core, replicas, slot, kept, epoch))
     }
 
@@ -45,7 +45,7 @@ impl Repairs {
         from: Offset,
         epoch: LeaderEpoch,
     ) -> bool {
-        let partition = &replicas.partitions[slot];
+        let partition = &replicas.core.partitions[slot];
         // The high watermark lags, so the records behind it may have been acknowledged too.
         let committed = from..partition.log_end();
         // The file begins with a whole batch, and another history may end within that.
@@ -55,14 +55,14 @@ impl Repairs {
             return true;
         }
         if self.job.is_none()
-            && let Some(folder) = replicas.storage.begin_set_aside(slot, committed.clone(), epoch)
+            && let Some(folder) = replicas.core.storage.begin_set_aside(slot, committed.clone(), epoch)
         {
             marks::reach(RareBranch::SetAside);
             self.set_job(RepairJob::new(slot, core.now, true));
             tracing::error!(
                 "{}: the leader lacks committed records; the offsets {} to {} are written to partitions/{folder} before \
                  they are truncated; `highwater log set-aside export` writes them into a topic",
-                replicas.named(partition.id),
+                replicas.core.named(partition.id),
                 committed.start,
                 committed.end.0 - 1
             );
@@ -85,8 +85,13 @@ impl Repairs {
         match result {
             Ok(batches) if !batches.is_empty() => {
                 let want = RangeRequest { from, to, cleaned: Offset::ZERO, anchor: None };
-                if replicas.storage.supply(wanted(&replicas.partitions[slot], want, batches)).is_err() {
-                    replicas.storage.cancel_rewrite();
+                if replicas
+                    .core
+                    .storage
+                    .supply(wanted(&replicas.core.partitions[slot], want, batches))
+                    .is_err()
+                {
+                    replicas.core.storage.cancel_rewrite();
                 }
             }
             Err(ReadFault::Hole { to: resumes, .. }) => {
@@ -103,7 +108,7 @@ impl Repairs {
         range: Range<Offset>,
         is_done: bool,
     ) {
-        let Some(partition) = replicas.partitions.get(slot) else { return };
+        let Some(partition) = replicas.core.partitions.get(slot) else { return };
         if is_done {
             self.counts.set_aside_offsets += range.end.0 - range.start.0;
             self.set_aside.insert(slot, range.start.max(partition.log_start())..range.end);
