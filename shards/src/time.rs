@@ -58,6 +58,18 @@ impl fmt::Debug for Instant {
     }
 }
 
+/// Returns the first of several deadlines.
+#[inline]
+pub(crate) fn earliest<const N: usize>(deadlines: [Option<Instant>; N]) -> Option<Instant> {
+    // This compiles to a few comparisons, which `flatten` and `min` do not.
+    let (mut first, mut is_any) = (Instant(u64::MAX), false);
+    for deadline in &deadlines {
+        first = first.min(deadline.unwrap_or(first));
+        is_any |= deadline.is_some();
+    }
+    is_any.then_some(first)
+}
+
 /// Rate-limits a log message to once per minute, for events that may occur very often.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct LogLimit {

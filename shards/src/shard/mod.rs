@@ -49,7 +49,7 @@ use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token}
 use crate::observation::Observation;
 use crate::stats::ShardStats;
 use crate::tier::{Histories, TieredRange};
-use crate::time::{Instant, TimerTable};
+use crate::time::{Instant, TimerTable, earliest};
 
 use clients::ClientConnections;
 use handoffs::ShardHandoffs;
@@ -405,6 +405,14 @@ impl<F: Front> Shard<F> {
     #[must_use]
     pub fn with_copies(self, copies: Lookup<F::View, CopyRole>) -> Self {
         Self { copies, ..self }
+    }
+
+    /// Makes the shard assert that a job that was not woken has nothing to do, as it does in a debug build.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_wake_up_checks(mut self) -> Self {
+        self.replicas.core.storage.check_wake_ups();
+        self
     }
 
     fn set_now(&mut self, now: Instant) {
@@ -795,8 +803,7 @@ impl<F: Front> Machine for Shard<F> {
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        let timeouts = [self.timers.next(), self.replicas.poll_timeout(), self.replication.poll_timeout()];
-        timeouts.into_iter().flatten().min()
+        earliest([self.timers.next(), self.replicas.poll_timeout(), self.replication.poll_timeout()])
     }
 
     fn requests_bytes_max(&self) -> usize {

@@ -158,7 +158,18 @@ impl Encoder {
         handle: Handle,
         leader_epoch: LeaderEpoch,
         ends: ReadEnds,
-        batches: Vec<Bytes>,
+        mut batches: Vec<Bytes>,
+    ) {
+        self.drain_records(handle, leader_epoch, ends, &mut batches);
+    }
+
+    /// Like [`Self::records`], but leaves the emptied vector to the caller.
+    pub(crate) fn drain_records(
+        &mut self,
+        handle: Handle,
+        leader_epoch: LeaderEpoch,
+        ends: ReadEnds,
+        batches: &mut Vec<Bytes>,
     ) {
         let len: usize = batches.iter().map(Bytes::len).sum();
         let len = u32::try_from(len).expect("a frame is closed before it has 4 GiB");
@@ -168,7 +179,7 @@ impl Encoder {
             put_ends(out, ends);
             out.put_u32(len);
         });
-        for part in batches {
+        for part in batches.drain(..) {
             self.put_part(part);
         }
     }

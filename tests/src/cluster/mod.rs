@@ -75,6 +75,7 @@ impl SimNodeBuilder for ClusterBuilder {
         let make = |config: ShardConfig| {
             let budgets = plan.budgets.get_or_insert_with(|| Budgets::new(shards, config.storage.clone()));
             let shard = Shard::new(config, SimFront { kafka, speaks_kafka })
+                .with_wake_up_checks()
                 .with_host(plan.host)
                 .with_copies(|view, partition| view.image.mirrors.role(partition))
                 .with_histories(Histories {

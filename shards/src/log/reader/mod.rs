@@ -481,12 +481,30 @@ impl Reader {
         Some(fetch)
     }
 
-    /// Returns the next disk operation, if there is one. `number` is called to get the operation's `OpNo`.
-    pub fn poll_op(&mut self, now: Instant, number: impl FnOnce() -> OpNo) -> Option<DiskOp> {
+    /// Lets the size of reads, the cache and the turn's budget follow the time.
+    #[inline]
+    pub(super) fn on_time(&mut self, now: Instant) {
         self.size_reads(now);
         self.shared.windows.expire(now);
         if self.turn.0 != now {
             self.turn = (now, 0);
+        }
+    }
+
+    /// Whether no disk read waits to be issued, and no result to be taken.
+    #[inline]
+    pub(super) fn is_quiet(&self) -> bool {
+        self.queued.is_empty()
+            && self.queued_bulk.is_empty()
+            && self.queued_prefetches.is_empty()
+            && self.done.is_empty()
+    }
+
+    /// Returns the next disk operation, if there is one. `number` is called to get the operation's `OpNo`.
+    pub fn poll_op(&mut self, now: Instant, number: impl FnOnce() -> OpNo) -> Option<DiskOp> {
+        self.on_time(now);
+        if self.is_quiet() {
+            return None;
         }
         let (fetch, file, position, len) = self.next_fetch(now)?;
         let segment = if let FileName::Segment(name) = file { Some(name) } else { None };

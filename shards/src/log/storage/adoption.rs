@@ -136,8 +136,36 @@ impl Adoptions {
     }
 
     /// For each journal file that has just filled, selects the logs that may hard-link the file as a segment.
-    ///
-    /// Also resumes the logs that no longer need to wait for such a link.
+    /// Returns whether there was one.
+    pub fn take_full_files(&mut self, core: &mut StorageCore, agenda: &Agenda) -> bool {
+        let mut is_any = false;
+        while let Some(file) = core.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
+            self.offer(core, agenda, file);
+            is_any = true;
+        }
+        is_any
+    }
+
+    /// Whether each log that waits goes on doing so, whatever its high watermark is.
+    #[inline]
+    pub fn all_wait_for_next_file(
+        &self,
+        core: &StorageCore,
+        backlog: &Backlog,
+        removals: &LogRemovals,
+        replicas: &dyn ReplicationStateSource,
+    ) -> bool {
+        let is_in_next_file = |log: &PartitionLog| {
+            log.notes.is_empty()
+                && log.tail.get(log.tail_moved).is_some_and(|batch| batch.lsn.chunk > self.full)
+        };
+        self.waiting.iter().all(|&slot| {
+            core.logs.get(slot).is_some_and(is_in_next_file)
+                && self.route(core, backlog, removals, slot, replicas) == MoveMethod::Wait
+        })
+    }
+
+    /// Resumes the logs that no longer need to wait for a link.
     pub fn step(
         &mut self,
         core: &mut StorageCore,
@@ -146,9 +174,6 @@ impl Adoptions {
         removals: &LogRemovals,
         replicas: &dyn ReplicationStateSource,
     ) {
-        while let Some(file) = core.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
-            self.offer(core, agenda, file);
-        }
         if self.due().is_some_and(|due| due <= core.now) {
             self.set_hot(core, Vec::new());
         }

@@ -9,14 +9,15 @@ use super::moves::MoveScheduler;
 use super::obsolete::{ObsoleteSegment, ObsoleteSegments};
 use super::retention::RetentionSchedule;
 use super::rolls::RollSchedule;
+use super::sleeper::Sleeper;
 use crate::log::Slot;
 
 #[derive(Debug, Default)]
 pub(super) struct Agenda {
     pub moves: MoveScheduler,
-    pub retention: RetentionSchedule,
-    pub rolls: RollSchedule,
-    pub compactions: CompactionSchedule,
+    pub retention: Sleeper<RetentionSchedule>,
+    pub rolls: Sleeper<RollSchedule>,
+    pub compactions: Sleeper<CompactionSchedule>,
     pub checkpoint: CheckpointRequests,
     pub obsolete: ObsoleteSegments,
     pub evacuator: Evacuator,

@@ -103,6 +103,9 @@ impl Backlog {
     /// Returns how long producers should wait before their next request.
     pub fn throttle(&self, core: &StorageCore, is_adopting: bool) -> Duration {
         let live = core.journal_bytes();
+        if self.unmoved_bytes <= core.config.unmoved_bytes_soft && live <= core.config.journal_bytes_max / 2 {
+            return Duration::ZERO;
+        }
         let share = |bytes: u64, soft: u64, max: u64| {
             if bytes <= soft { 0.0 } else { (bytes - soft) as f64 / (max - soft).max(1) as f64 }
         };

@@ -36,7 +36,7 @@ use crate::ids::{Offset, PartitionId};
 use crate::log::checkpoint::{Damage, Encoder, LogState, ReplayStart};
 use crate::log::disk::{DiskError, DiskOp, FileName};
 use crate::log::{FatalReason, Lsn, Slot};
-use crate::time::Instant;
+use crate::time::{Instant, earliest};
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
@@ -183,6 +183,43 @@ impl Checkpointer {
         requests.is_wanted_at(flushed).then(|| self.ended + REQUESTED_INTERVAL_MIN)
     }
 
+    /// Whether a checkpoint is in progress or due, or the deadline of the next one has changed.
+    #[inline]
+    pub fn may_have_work(&self, core: &StorageCore, agenda: &Agenda, waits_after: Option<u64>) -> bool {
+        !matches!(self.state, CheckpointPhase::Idle)
+            || self.assess(core, agenda, waits_after) != (false, self.pause_ends_at)
+    }
+
+    /// Returns whether a checkpoint is due, and what `pause_ends_at` has to be.
+    #[inline]
+    fn assess(
+        &self,
+        core: &StorageCore,
+        agenda: &Agenda,
+        waits_after: Option<u64>,
+    ) -> (bool, Option<Instant>) {
+        let live = core.journal_bytes();
+        // Adopted files need no sync, so checkpoints cost little and come twice as often.
+        let bytes = core.config.checkpoint_bytes
+            / if waits_after.is_some() && core.counts.segments <= FEW_SEGMENTS { 2 } else { 1 };
+        let bytes = if core.space.is_tight() { bytes.min(core.config.journal.file_bytes) } else { bytes };
+        // Only whole journal files are released. If the journal exceeds
+        // the limit by less than a file, there may be none to release.
+        let releasable = bytes + core.config.journal.file_bytes;
+        let is_above = live >= releasable && core.flushed > self.flushed_at_last;
+        let pause_ends_at = is_above.then(|| self.ended + INTERVAL_MAX);
+        // Half of the limit may be left after a checkpoint, since only whole files
+        // are released. Another checkpoint helps only if more has been flushed since.
+        let is_near_end = live >= core.config.journal_bytes_max / 2;
+        let is_due = agenda.checkpoint.is_needed()
+            || (live >= bytes && live >= self.journal_bytes_at_last.saturating_add(bytes / 4))
+            || (is_near_end && core.flushed > self.flushed_at_last)
+            || pause_ends_at.is_some_and(|at| at <= core.now)
+            || self.wanted_at(&agenda.checkpoint, core.flushed).is_some_and(|at| at <= core.now)
+            || agenda.obsolete.due().is_some_and(|at| at <= core.now);
+        (is_due, pause_ends_at)
+    }
+
     /// Begins a checkpoint if one is due and none is in progress. `waits_after` is the last journal write whose batches
     /// no log holds back for adoption. `is_settled` says that a shutdown waits for nothing but its checkpoint.
     pub fn begin_if_due(
@@ -195,26 +232,8 @@ impl Checkpointer {
         if !matches!(self.state, CheckpointPhase::Idle) {
             return;
         }
-        let live = core.journal_bytes();
-        // Adopted files need no sync, so checkpoints cost little and come twice as often.
-        let bytes = core.config.checkpoint_bytes
-            / if waits_after.is_some() && core.counts.segments <= FEW_SEGMENTS { 2 } else { 1 };
-        let bytes = if core.space.is_tight() { bytes.min(core.config.journal.file_bytes) } else { bytes };
-        // Only whole journal files are released. If the journal exceeds
-        // the limit by less than a file, there may be none to release.
-        let releasable = bytes + core.config.journal.file_bytes;
-        let is_above = live >= releasable && core.flushed > self.flushed_at_last;
-        let pause_ends_at = is_above.then(|| self.ended + INTERVAL_MAX);
-        self.pause_ends_at = pause_ends_at;
-        // Half of the limit may be left after a checkpoint, since only whole files
-        // are released. Another checkpoint helps only if more has been flushed since.
-        let is_near_end = live >= core.config.journal_bytes_max / 2;
-        let is_due = agenda.checkpoint.is_needed()
-            || (live >= bytes && live >= self.journal_bytes_at_last.saturating_add(bytes / 4))
-            || (is_near_end && core.flushed > self.flushed_at_last)
-            || pause_ends_at.is_some_and(|at| at <= core.now)
-            || self.wanted_at(&agenda.checkpoint, core.flushed).is_some_and(|at| at <= core.now)
-            || agenda.obsolete.due().is_some_and(|at| at <= core.now);
+        let is_due;
+        (is_due, self.pause_ends_at) = self.assess(core, agenda, waits_after);
         let is_settling = core.is_settling() && !self.is_clean;
         let may = (!core.is_stopping() && is_due) || (is_settling && is_settled);
         if !may
@@ -279,11 +298,8 @@ impl Checkpointer {
         if !may || !matches!(self.state, CheckpointPhase::Idle) {
             return None;
         }
-        [agenda.obsolete.due(), self.pause_ends_at, self.wanted_at(&agenda.checkpoint, core.flushed)]
-            .into_iter()
-            .flatten()
-            .min()
-            .map(|at| at.max(self.retry_at))
+        let wanted_at = self.wanted_at(&agenda.checkpoint, core.flushed);
+        earliest([agenda.obsolete.due(), self.pause_ends_at, wanted_at]).map(|at| at.max(self.retry_at))
     }
 
     fn begin_syncs(&mut self, core: &StorageCore, agenda: &mut Agenda, first: Option<Lsn>) {

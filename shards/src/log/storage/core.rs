@@ -19,8 +19,6 @@ use crate::time::Instant;
 
 /// Pause between attempts to write to segments while the disk is full.
 pub(super) const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
-/// Longest sleep before the wall clock is checked again. A forward jump of the clock can make a deadline due early.
-const WALL_CLOCK_RECHECK: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct StorageCore {
@@ -281,11 +279,10 @@ impl StorageCore {
         self.config.wall_ms_at_zero.saturating_add(whole_ms(at))
     }
 
-    /// Converts the wall-clock time `at_ms` to a monotonic deadline. The deadline is at most [`WALL_CLOCK_RECHECK`]
-    /// in the future.
+    /// Converts the wall-clock time `at_ms` to a monotonic deadline.
     pub fn deadline_from_wall_ms(&self, at_ms: i64) -> Instant {
         let ms = u64::try_from(at_ms.saturating_sub(self.config.wall_ms_at_zero)).unwrap_or(0);
-        (Instant::ZERO + Duration::from_millis(ms)).min(self.now + WALL_CLOCK_RECHECK)
+        Instant::ZERO + Duration::from_millis(ms)
     }
 
     /// Returns the bytes per second of checks that do not wait, and of rewrites.

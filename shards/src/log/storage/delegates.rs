@@ -128,7 +128,8 @@ impl Storage {
     /// Tells the storage that the monotonic time `now` equals the wall-clock time `wall_ms`, in ms since the epoch. The
     /// ages of records are computed from this mapping.
     pub fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
-        self.core.set_wall_clock(now, wall_ms)
+        self.core.set_wall_clock(now, wall_ms);
+        self.turns.wake_all();
     }
 
     /// Returns the wall-clock time in ms since the epoch.
@@ -211,6 +212,18 @@ impl Storage {
     pub fn read(&mut self, now: Instant, slot: Slot, wanted: ReadRequest, ticket: u64) -> ReadLookup {
         self.core.now = now;
         self.reads.begin_read(&mut self.core, &self.damages, slot, (wanted, DiskPurpose::Consumer), ticket, 0)
+    }
+
+    /// Adds the wanted batches to `batches` if they are in memory, and returns whether there are any. This read wakes no
+    /// job, and needs no new vector.
+    pub(crate) fn read_recent(&self, slot: Slot, wanted: ReadRequest, batches: &mut Vec<Bytes>) -> bool {
+        assert!(batches.is_empty(), "the batches of the last read were taken");
+        let is_whole = self.damages.of(slot).is_none();
+        if let Some(log) = self.core.logs.live(slot).filter(|log| is_whole && wanted.from >= log.tail_base())
+        {
+            log.find_in_tail(wanted, batches);
+        }
+        !batches.is_empty()
     }
 
     /// Like [`Self::read`], for a follower or a repair.

@@ -74,6 +74,11 @@ impl DiskQueue {
         }
     }
 
+    /// Returns how many operations have got a number.
+    pub fn issued(&self) -> u64 {
+        self.last_op
+    }
+
     pub fn next_op(&mut self) -> OpNo {
         self.last_op += 1;
         assert!(self.last_op < OPS_FROM.0, "the numbers above are the journal's");

@@ -397,10 +397,13 @@ impl PartitionLog {
         self.tail_moved -= count;
     }
 
-    /// Returns the requested batches from memory, starting with the batch that contains `wanted.from`.
-    pub fn find_in_tail(&self, wanted: ReadRequest) -> Vec<Bytes> {
-        let first = self.tail.partition_point(|batch| batch.next <= wanted.from);
-        let mut parts = Vec::new();
+    /// Fills `parts` with the requested batches from memory, starting with the batch that contains `wanted.from`.
+    pub fn find_in_tail(&self, wanted: ReadRequest, parts: &mut Vec<Bytes>) {
+        let is_before = |batch: &TailBatch| batch.next <= wanted.from;
+        // Most readers want the newest batches, and a binary search would touch cold memory.
+        let newer = self.tail.iter().rev().take(4).position(is_before);
+        let first =
+            newer.map_or_else(|| self.tail.partition_point(is_before), |newer| self.tail.len() - newer);
         let mut bytes = 0;
         for batch in self.tail.range(first..) {
             bytes += batch.bytes.len();
@@ -410,7 +413,6 @@ impl PartitionLog {
             }
             parts.push(batch.bytes.clone());
         }
-        parts
     }
 
     /// Ends the appends to the last segment.

@@ -28,7 +28,8 @@
 //!
 //! Each of these jobs is a type with private state. It borrows the logs, the journal and the disk (`core.rs`), and leaves
 //! work for other jobs on the agenda (`agenda.rs`). No job sees [`Storage`], which takes the entries (this file), gives
-//! each job its turn and its disk events (`running.rs`), and passes on the shard's other calls (`delegates.rs`).
+//! each job its turn (`turns.rs`) and its disk events (`running.rs`), and passes on the shard's other calls
+//! (`delegates.rs`).
 //!
 //! A *note* is a journal entry that truncates a log, advances the log start offset, or deletes the log.
 //!
@@ -85,6 +86,7 @@ mod rewrites;
 mod rolls;
 mod running;
 mod scrub;
+mod sleeper;
 #[doc(hidden)]
 pub mod space;
 mod space_gauge;
@@ -92,6 +94,7 @@ mod table;
 mod task;
 #[cfg(test)]
 mod tests;
+mod turns;
 mod writes;
 
 use std::sync::Arc;
@@ -115,8 +118,10 @@ use self::recovery::StorageRecovery;
 use self::removal::LogRemovals;
 use self::rewrites::Rewriter;
 use self::scrub::Scrubber;
+pub(crate) use self::sleeper::Sleeper;
 use self::space::DiskSpace;
 use self::space_gauge::SpaceGauge;
+use self::turns::Turns;
 use crate::batch::BatchHeader;
 use crate::handoff::ShardPlacements;
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
@@ -153,9 +158,10 @@ pub struct Storage {
     compactor: Compactor,
     reads: LogReads,
     damages: Damages,
-    scrubber: Scrubber,
+    scrubber: Sleeper<Scrubber>,
     rewriter: Rewriter,
     handoffs: LogHandoffs,
+    turns: Turns,
     /// What the shard borrows from the others, if there are any.
     budget: Option<Box<BorrowedBudget>>,
     /// `None` once the journal is replayed.
@@ -184,9 +190,10 @@ impl Storage {
             compactor: Compactor::new(config.compaction_bytes_per_second),
             reads: LogReads::default(),
             damages: Damages::default(),
-            scrubber: Scrubber::default(),
+            scrubber: Sleeper::default(),
             rewriter: Rewriter::default(),
             handoffs: LogHandoffs::default(),
+            turns: Turns::new(),
             budget: None,
             recovery: Some(Box::new(StorageRecovery::new(config.journal.shard, Arc::default()))),
             unreported: None,

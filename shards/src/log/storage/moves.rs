@@ -150,6 +150,18 @@ impl MoveScheduler {
         [self.waiting.first(), self.busy.first()].into_iter().flatten().map(|&(lsn, _)| lsn).min()
     }
 
+    /// Whether [`Self::next_to_work_on`] may find a log, if no checkpoint waits.
+    pub fn may_have_work(&self, flushed: u64, is_behind: bool) -> bool {
+        self.due_logs.front().is_some_and(|&(chunk, _)| chunk <= flushed)
+            || (is_behind && self.waiting.first().is_some_and(|(lsn, _)| lsn.chunk <= flushed))
+            || !self.unchecked_folders.is_empty()
+    }
+
+    /// Returns how many logs are queued, are busy, and have a task in flight.
+    pub fn lengths(&self) -> [usize; 3] {
+        [self.due_logs.len(), self.busy.len(), self.tasks_in_flight]
+    }
+
     /// Returns the next log to begin a task on. A checkpoint waits for the entries up to `target`.
     pub fn next_to_work_on(
         &mut self,

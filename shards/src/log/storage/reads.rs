@@ -7,6 +7,7 @@ use super::core::StorageCore;
 use super::damage::Damages;
 use super::log::PartitionLog;
 use super::scrub::Scrubber;
+use super::sleeper::Sleeper;
 use super::task::{FileChangeEffect, FileChanges, LogTask};
 use super::{FoundBatch, ReadFault, ReadLookup, ReadRequest, StorageEvent};
 use crate::ids::{Map, Offset};
@@ -90,7 +91,8 @@ impl LogReads {
         };
         let tail_base = log.tail_base();
         if wanted.from >= tail_base || log.segments.is_empty() {
-            let parts = log.find_in_tail(ReadRequest { below, ..wanted });
+            let mut parts = Vec::new();
+            log.find_in_tail(ReadRequest { below, ..wanted }, &mut parts);
             return if parts.is_empty() { ReadLookup::Nothing } else { ReadLookup::Memory(parts) };
         }
         let read = SegmentRead {
@@ -165,7 +167,7 @@ impl LogReads {
         FoundBatch::Later
     }
 
-    pub fn drain(&mut self, core: &mut StorageCore, damages: &Damages, scrubber: &mut Scrubber) {
+    pub fn drain(&mut self, core: &mut StorageCore, damages: &Damages, scrubber: &mut Sleeper<Scrubber>) {
         while let Some(FinishedRead { ticket, result }) = core.reader.poll_done() {
             let pending = self.pending.remove(&ticket).expect("each read ends once");
             match pending.what {

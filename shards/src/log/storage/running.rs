@@ -1,11 +1,11 @@
-//! Drives `Storage`: gives each job its turn, passes on the events of the disk and the journal, and takes care of
+//! Drives `Storage`: joins the jobs for their turns, passes on the events of the disk and the journal, and takes care of
 //! timeouts, the end of recovery and shutdown.
 
 use std::collections::VecDeque;
 
 use super::adoption::MoveMethod;
 use super::applier::Applier;
-use super::core::StorageShutdown;
+use super::core::{StorageCore, StorageShutdown};
 use super::disk_queue::StorageOp;
 use super::index::IndexState;
 use super::log::PendingNote;
@@ -21,7 +21,7 @@ use crate::log::disk::{DiskError, DiskEvent, DiskOp, OpNo};
 use crate::log::journal::{AppendRefused, JournalEvent, OPS_FROM, RecoveryReport};
 use crate::log::reader::WindowContent;
 use crate::log::{FatalReason, Note, Slot};
-use crate::time::Instant;
+use crate::time::{Instant, earliest};
 
 impl Storage {
     /// Takes the [`checked_len`](crate::log::precheck::checked_len) of the read whose result is handled next.
@@ -111,7 +111,7 @@ impl Storage {
     }
 
     fn poll_logical_op(&mut self, now: Instant, replicas: &dyn ReplicationStateSource) -> Option<DiskOp> {
-        self.core.now = now;
+        (self.core.now, self.turns.was_idle) = (now, false);
         if self.core.is_over() {
             return None;
         }
@@ -125,37 +125,7 @@ impl Storage {
         if self.core.is_recovering() {
             self.with_recovery(StorageRecovery::step);
         }
-        self.agenda.rolls.step(&mut self.core, &mut self.agenda.moves, &mut self.agenda.compactions);
-        self.advance_compaction(replicas);
-        self.adoptions.step(&mut self.core, &mut self.agenda, &self.backlog, &self.removals, replicas);
-        self.step_handoff();
-        self.begin_file_updates(replicas);
-        if self.compactor.has_pending_checks(&self.core, &self.agenda) {
-            // A note was applied without a disk operation, and may have made a log due for compaction.
-            self.advance_compaction(replicas);
-        }
-        if self.core.is_running() {
-            if let Some(budget) = &mut self.budget {
-                budget.step(&mut self.core, &mut self.backlog);
-            }
-            self.scrubber.step(&mut self.core, &mut self.agenda, &self.backlog, &mut self.damages, replicas);
-            self.advance_evacuation();
-            self.rewriter.step(
-                &mut self.core,
-                &mut self.agenda,
-                &mut self.damages,
-                &mut self.scrubber,
-                replicas,
-            );
-            self.advance_log_starts(replicas);
-            self.advance_checkpoint(replicas);
-            if self.checkpointer.target().is_some() {
-                // The checkpoint may have begun without an event. No later turn would begin the work that it waits for.
-                self.begin_file_updates(replicas);
-                self.advance_log_starts(replicas);
-                self.advance_checkpoint(replicas);
-            }
-        }
+        let has_woken = self.give_turns(replicas);
         self.finish_shutdown();
         if self.core.is_over() {
             return None;
@@ -164,7 +134,12 @@ impl Storage {
         if self.core.is_recovering() && !self.core.events.is_empty() {
             return self.core.io.pop();
         }
-        self.poll_journal_op(now).or_else(|| self.core.io.pop()).or_else(|| self.poll_reader_op())
+        let journal_end = |core: &StorageCore| core.journal.as_ref().map(|journal| journal.last_lsn());
+        let before = journal_end(&self.core);
+        let op = self.poll_journal_op(now).or_else(|| self.core.io.pop()).or_else(|| self.poll_reader_op());
+        // The journal may have sealed a chunk that it cannot write yet, which the jobs have not seen.
+        self.turns.was_idle = !has_woken && before == journal_end(&self.core) && !self.core.holds_moves();
+        op
     }
 
     fn poll_journal_op(&mut self, now: Instant) -> Option<DiskOp> {
@@ -219,6 +194,12 @@ impl Storage {
 
     /// Returns when to call [`Self::handle_timeout`]. Calls to [`Self::poll_op`] may change this deadline.
     pub fn poll_timeout(&self) -> Option<Instant> {
+        let timers_due = self.timers_due();
+        self.with_recheck(self.first_due(timers_due), timers_due.is_some())
+    }
+
+    /// Returns the first deadline. `timers_due` is that of the jobs with timers.
+    pub(super) fn first_due(&self, timers_due: Option<Instant>) -> Option<Instant> {
         if self.core.is_over() {
             return None;
         }
@@ -226,25 +207,22 @@ impl Storage {
         // A checkpoint encodes its logs over several turns, so that other inputs are not held up.
         let turn = self.checkpointer.can_progress(&self.core).then_some(self.core.now);
         let reads = self.core.reader.poll_timeout(self.core.now);
-        let others = [
-            reads,
-            self.agenda.retention.due(&self.core),
-            self.agenda.rolls.due(&self.core),
-            self.compactor.due(&self.core, &self.agenda),
-            self.checkpointer.due(&self.core, &self.agenda),
-        ];
         let borrowing =
             self.budget.as_ref().and_then(|budget| budget.due()).filter(|_| self.core.is_running());
         let evacuation = self.agenda.evacuator.due(&self.core).filter(|_| self.rewriter.slot().is_none());
-        let repairs = [
-            self.scrubber.due(&self.core),
-            self.rewriter.due(),
-            evacuation,
+        earliest([
+            journal,
+            turn,
+            reads,
             borrowing,
+            evacuation,
+            timers_due,
+            self.checkpointer.due(&self.core, &self.agenda),
+            self.rewriter.due(),
+            self.adoptions.due(),
             self.core.space.due(),
-        ];
-        let all = [journal, self.core.no_space_until(), turn, self.adoptions.due()].into_iter().chain(others);
-        all.chain(repairs).flatten().min()
+            self.core.no_space_until(),
+        ])
     }
 
     /// Hands the reader a window of an adopted segment.
@@ -286,7 +264,7 @@ impl Storage {
         }
     }
 
-    fn pump(&mut self) {
+    pub(super) fn pump(&mut self) {
         while let Some(event) = self.core.journal.as_mut().and_then(|journal| journal.poll_event()) {
             match event {
                 JournalEvent::Replayed { partition, header, base, lsn, bytes } => {
@@ -400,7 +378,7 @@ impl Storage {
     }
 
     /// Starts pending file updates, such as segment writes and truncations, for as many logs as the limits allow.
-    fn begin_file_updates(&mut self, replicas: &dyn ReplicationStateSource) {
+    pub(super) fn begin_file_updates(&mut self, replicas: &dyn ReplicationStateSource) {
         // Recovery frees nothing, so it leaves the last room alone unless its memory runs out.
         let is_memory_short = self.backlog.unmoved_bytes() > self.core.config.unmoved_bytes_max;
         let has_no_room =
@@ -536,12 +514,7 @@ impl Storage {
         self.mover.begin_note(&mut self.core, &mut self.agenda, slot, noticed)
     }
 
-    fn advance_compaction(&mut self, replicas: &dyn ReplicationStateSource) {
-        let Self { core, agenda, damages, scrubber, .. } = self;
-        self.compactor.step(core, agenda, damages, scrubber, self.rewriter.slot(), replicas);
-    }
-
-    fn advance_evacuation(&mut self) {
+    pub(super) fn advance_evacuation(&mut self) {
         let Self { core, agenda, backlog, damages, rewriter, compactor, .. } = self;
         if rewriter.slot().is_none()
             && let Some((slot, name)) =
@@ -553,7 +526,7 @@ impl Storage {
     }
 
     /// Advances the log start of all logs that exceed their limits on age or size.
-    fn advance_log_starts(&mut self, replicas: &dyn ReplicationStateSource) {
+    pub(super) fn advance_log_starts(&mut self, replicas: &dyn ReplicationStateSource) {
         while let Some(NewStart { slot, lsn, start }) =
             self.agenda.retention.poll_new_start(&mut self.core, &mut self.agenda.moves, replicas)
         {
@@ -563,7 +536,7 @@ impl Storage {
     }
 
     /// Continues the checkpoint in progress, or begins one if it is due.
-    fn advance_checkpoint(&mut self, replicas: &dyn ReplicationStateSource) {
+    pub(super) fn advance_checkpoint(&mut self, replicas: &dyn ReplicationStateSource) {
         let is_settled = self.core.is_settling()
             && !self.is_writing_segments()
             && !self.core.io.is_removing_obsolete(None);
@@ -581,7 +554,7 @@ impl Storage {
         self.compactor.is_busy() || self.rewriter.slot().is_some()
     }
 
-    fn step_handoff(&mut self) {
+    pub(super) fn step_handoff(&mut self) {
         let Some(slot) = self.handoffs.leaving() else { return };
         // A checkpoint that has taken over the log's syncs may not have made them yet.
         let is_in_use = self.checkpointer.is_syncing_log(slot)

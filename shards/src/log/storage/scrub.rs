@@ -49,6 +49,8 @@ pub(super) struct Scrubber {
     slice: Option<u64>,
     job: Option<ScrubJob>,
     is_waiting: bool,
+    /// Whether the last turn had checks to make, and so has not looked which slice is next.
+    has_worked: bool,
     paused_until: Instant,
     bytes: u64,
 }
@@ -172,6 +174,16 @@ impl Scrubber {
         Some(core.deadline_from_wall_ms(i64::try_from(at_ms).unwrap_or(i64::MAX)).max(*paused_until))
     }
 
+    /// Returns when the scrubber needs a turn if its deadline does not come first. After a pause or a check it looks which
+    /// slice is next, and no timer is set for that.
+    pub fn next_look(&self, now: Instant, latest: Instant) -> Instant {
+        if self.paused_until > now || (self.has_worked && !self.is_waiting) {
+            self.paused_until.min(latest)
+        } else {
+            latest
+        }
+    }
+
     /// Queues the checks of the next slice, if it is due.
     fn begin_slice(&mut self, core: &mut StorageCore, agenda: &mut Agenda) {
         let Some((slice_ms, count)) = self.slices() else { return };
@@ -228,6 +240,7 @@ impl Scrubber {
         if self.job.is_none() && self.urgent.is_empty() && self.routine.0.is_empty() {
             self.begin_slice(core, agenda);
         }
+        self.has_worked = self.job.is_some() || !self.urgent.is_empty() || !self.routine.0.is_empty();
         while self.job.is_none() {
             let (next, is_urgent) = match self.urgent.pop_first() {
                 None => (self.routine.0.pop_front(), false),

@@ -28,6 +28,8 @@ pub(super) struct Acknowledgements {
     held: VecDeque<HeldAppendAnswer>,
     /// For each flow in `held`, the journal position that its newest response waits for.
     held_flows: BTreeMap<WriterFlow, Marker>,
+    /// A buffer for the readers to wake, which is empty between calls.
+    readers: Vec<ReplyTo>,
 }
 
 /// An append response that is delayed until the disk has caught up.
@@ -153,14 +155,9 @@ impl Acknowledgements {
         let high_watermark = partition.high_watermark();
         let enough = partition.has_quorum();
         let is_flushed = partition.durability() == Durability::Fsync;
-        let mut released = Vec::new();
-        while let Some(waiter) = partition.waiters.release(high_watermark) {
-            released.push(waiter);
-        }
-        let mut readers = Vec::new();
-        partition.waiters.readable(high_watermark, |to| readers.push(to));
-        partition.waiters.stable(partition.last_stable(), |to| readers.push(to));
-        for waiter in released {
+        partition.waiters.readable(high_watermark, |to| self.readers.push(to));
+        partition.waiters.stable(partition.last_stable(), |to| self.readers.push(to));
+        while let Some(waiter) = core.partitions[slot].waiters.release(high_watermark) {
             if enough {
                 self.answer_appended(core, pacing, slot, waiter, is_flushed);
             } else {
@@ -168,7 +165,7 @@ impl Acknowledgements {
                 core.answer(waiter.reply_to, Answer::Appended(Err(error)));
             }
         }
-        for reader in readers {
+        for reader in self.readers.drain(..) {
             core.answer(reader, Answer::Readable);
         }
     }

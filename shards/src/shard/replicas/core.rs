@@ -11,7 +11,7 @@ use crate::batch::BatchHeader;
 use crate::ids::{ConnId, LeaderEpoch, Offset, PartitionId, ShardId};
 use crate::log::Slot;
 use crate::log::journal::AppendRefused;
-use crate::log::storage::Storage;
+use crate::log::storage::{Sleeper, Storage};
 use crate::mail::{Answer, PartitionError, ReplyTo, ShardMail, Token};
 use crate::shard::ShardConfig;
 use crate::stats::ShardStats;
@@ -52,7 +52,7 @@ pub struct ReplicaCore {
     /// Time of the last input.
     pub now: Instant,
     pub partitions: ReplicaTable,
-    pub storage: Storage,
+    pub storage: Sleeper<Storage>,
     /// The latest topic metadata, or `None` until the first metadata arrives.
     pub topics: Option<Box<dyn TopicLookup>>,
     /// Whether the shard is shutting down. If so, it accepts no new requests and follows no leader.
@@ -83,7 +83,7 @@ impl ReplicaCore {
             peers_take_any_batch: true,
             now: Instant::ZERO,
             partitions: ReplicaTable::new(config.node),
-            storage: Storage::new(config.storage.clone()),
+            storage: Sleeper::new(Storage::new(config.storage.clone())),
             topics: None,
             is_stopping: false,
             lease: None,

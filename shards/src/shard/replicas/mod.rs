@@ -58,7 +58,7 @@ use crate::log::disk::{DiskEvent, DiskOp};
 use crate::log::journal::Marker;
 use crate::mail::Durability;
 use crate::stats::ShardStats;
-use crate::time::Instant;
+use crate::time::{Instant, earliest};
 
 /// A shard's partition replicas, with their logs and pending requests.
 pub struct Replicas {
@@ -183,11 +183,9 @@ impl Replicas {
         is_pause_over && !self.core.storage.over_backlog()
     }
 
+    #[inline]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        [self.core.timers.next(), self.core.storage.poll_timeout(), self.core.usage.due]
-            .into_iter()
-            .flatten()
-            .min()
+        earliest([self.core.timers.next(), self.core.storage.poll_timeout(), self.core.usage.due])
     }
 
     pub fn on_disk(&mut self, event: DiskEvent) {
@@ -195,6 +193,7 @@ impl Replicas {
         self.core.storage.handle(self.core.now, event);
     }
 
+    #[inline]
     pub fn poll_disk(&mut self) -> Option<DiskOp> {
         let op = self.core.storage.poll_op(self.core.now, &self.core.partitions)?;
         self.flushes.on_issued(self.core.now, &op);

@@ -41,6 +41,14 @@ pub(super) fn without_gaps(
     mut next: Offset,
     batches: Vec<Bytes>,
 ) -> Option<(Vec<Bytes>, Offset)> {
+    let continued = |next: Offset, batch: &Bytes| {
+        let header = batch::parse_header(batch).ok()?;
+        (header.base() == Some(next) && header.len as usize == batch.len())
+            .then(|| next.plus(header.offsets()))
+    };
+    if let Some(end) = batches.iter().try_fold(next, continued) {
+        return Some((batches, end));
+    }
     let mut parts = Vec::with_capacity(batches.len());
     for part in batches {
         let (mut kept, mut at) = (0, 0);

@@ -142,7 +142,7 @@ impl LogWorld {
         self.is_over_debt = false;
         self.compactions = 0;
         self.phase = LogWorldPhase::Recovering;
-        self.storage = Some(Storage::new(self.storage_config.clone()));
+        self.storage.insert(Storage::new(self.storage_config.clone())).check_wake_ups();
         self.tell_wall_clock();
         self.drain()
     }

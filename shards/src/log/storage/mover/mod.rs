@@ -251,6 +251,10 @@ impl Mover {
         }
     }
 
+    pub fn has_unreported_leftovers(&self) -> bool {
+        self.leftovers > 0
+    }
+
     /// Logs the number of leftover files once all folders have been searched.
     pub fn report_leftovers(&mut self, core: &StorageCore, agenda: &Agenda) {
         if self.leftovers > 0 && agenda.moves.tasks_in_flight() == 0 && !core.is_recovering() {

@@ -10,3 +10,4 @@ mod rig;
 mod rules;
 mod space;
 mod times;
+mod wake_ups;

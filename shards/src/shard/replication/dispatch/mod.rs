@@ -108,7 +108,7 @@ impl ShardReplication {
         self.isr_proposals.send(&mut self.core);
         self.core.send_handovers();
         self.leading.schedule_changed(&mut self.core, replicas);
-        for slot in std::mem::take(&mut replicas.core.progressed) {
+        for slot in replicas.core.progressed.drain(..) {
             self.following.schedule_ack(slot);
         }
         while let Some(unused) = self.following.service_links(&mut self.core, &self.repairs, replicas) {

@@ -20,6 +20,7 @@ mod urgency;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::Bytes;
 use litemap::LiteMap;
 
 use self::throttle::CatchUpRates;
@@ -63,6 +64,9 @@ pub(super) struct Leading {
     throttled: Vec<(ConnId, Handle)>,
     /// The acknowledgement latencies of in-sync followers, by node.
     ack_latencies: LiteMap<NodeId, Latencies>,
+    /// Buffers for the batches to send and for the watermarks that are owed, which are empty between calls.
+    batches: Vec<Bytes>,
+    owed: Vec<(Handle, ReadEnds)>,
 }
 
 /// A follower's progress, which its partition has taken.

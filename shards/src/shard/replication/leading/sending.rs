@@ -8,7 +8,7 @@ use super::super::floor_reports::REPORT_EVERY;
 use super::super::timer::ReplicationTimer;
 use super::throttle::Allowance;
 use super::urgency::CatchUpUrgency;
-use super::{FollowerSubscription, Leading, Subscriber};
+use super::{Leading, Subscriber};
 use crate::batch::COPIED_BYTES_MAX;
 use crate::front::Throttles;
 use crate::ids::ConnId;
@@ -74,16 +74,17 @@ impl Leading {
             let (Some(out), Some(stream)) = (self.outbound.get_mut(&conn), core.streams.get_mut(conn)) else {
                 continue;
             };
-            let mut subs: Vec<(Handle, &mut FollowerSubscription)> =
-                out.subs.iter_mut().map(|(h, s)| (*h, s)).collect();
-            subs.sort_unstable_by_key(|(handle, _)| *handle);
-            for (handle, sub) in subs {
+            for (&handle, sub) in &mut out.subs {
                 let Some(partition) = replicas.core.partitions.get(sub.slot) else { continue };
                 let ends = partition.read_ends();
                 if sub.sent_ends != ends && sub.next >= partition.log_end() {
                     sub.sent_ends = ends;
-                    stream.encoder().from_leader(FromLeader::Watermark { handle, ends });
+                    self.owed.push((handle, ends));
                 }
+            }
+            self.owed.sort_unstable_by_key(|(handle, _)| *handle);
+            for (handle, ends) in self.owed.drain(..) {
+                stream.encoder().from_leader(FromLeader::Watermark { handle, ends });
             }
             core.streams.activate(conn);
         }
@@ -172,6 +173,11 @@ impl Leading {
                 is_urgent: sub.urgency.is_urgent(),
             };
             let slot = sub.slot;
+            if replicas.core.storage.read_recent(slot, wanted, &mut self.batches) {
+                let batches = std::mem::take(&mut self.batches);
+                self.send_records(core, replicas, conn, handle, catches_up, batches);
+                continue;
+            }
             match replicas.core.storage.read_for_replica(core.now, slot, wanted, replicas.reads.next_ticket())
             {
                 ReadLookup::Nothing => {}
@@ -232,7 +238,7 @@ impl Leading {
             );
             return;
         }
-        let Some((parts, next)) = without_gaps(partition, sub.next, batches) else {
+        let Some((mut parts, next)) = without_gaps(partition, sub.next, batches) else {
             let (id, offset) = (partition.id, sub.next);
             tracing::error!(partition = %replicas.core.named(id), %offset, "a read of the log returned invalid batches");
             return;
@@ -242,7 +248,8 @@ impl Leading {
         }
         let bytes: usize = parts.iter().map(Bytes::len).sum();
         let ends = partition.read_ends();
-        stream.encoder().records(handle, sub.epoch, ends, parts);
+        stream.encoder().drain_records(handle, sub.epoch, ends, &mut parts);
+        self.batches = parts;
         sub.sent_ends = ends;
         sub.next = next;
         out.credit -= bytes as i64;
