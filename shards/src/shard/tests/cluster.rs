@@ -546,7 +546,7 @@ impl Cluster {
     /// Asserts that all three replicas have identical logs with `records` records, all of them committed.
     #[track_caller]
     pub fn assert_same(&mut self, index: u32, records: u64) {
-        self.answer_committed();
+        self.settle();
         let first = self.log(A, index);
         for node in [A, B, C] {
             assert_eq!(self.ends(node, index), (0, records, records), "{node}");

@@ -67,7 +67,7 @@ impl Rig {
 
     pub(super) fn end(&mut self, producer: Producer, outcome: Outcome) -> EndTransactionRequest {
         let ending = EndTransactionRequest::Decided(producer, outcome, stamp(1, self.tokens + 1));
-        assert_eq!(self.notify_followers(self.replica().leads().unwrap(), ending), None);
+        assert_eq!(self.mark(self.replica().leads().unwrap(), ending), None);
         ending
     }
 
