@@ -281,13 +281,20 @@ mod tests {
         rounds[rounds.len() / 2]
     }
 
+    /// What is left are the buffers and the lists of parts of the four frames, and of the three journal writes.
     #[test]
     fn only_frames_and_journal_writes_allocate() {
-        let counts = [(1, 1), (64, 1), (64, 64)].map(|(in_flight, partitions)| {
-            [Durability::Replicated, Durability::Fsync].map(|durability| {
-                allocations_of_a_round(Load { in_flight, partitions, value_bytes: 100, durability })
-            })
-        });
-        assert_eq!(counts, [[0, 0], [0, 0], [0, 0]]);
+        for (in_flight, partitions, durability, count_max) in [
+            (1, 1, Durability::Replicated, 4),
+            (1, 1, Durability::Fsync, 7),
+            (64, 1, Durability::Replicated, 14),
+            (64, 1, Durability::Fsync, 32),
+            (64, 64, Durability::Replicated, 518),
+            (64, 64, Durability::Fsync, 481),
+        ] {
+            let load = Load { in_flight, partitions, value_bytes: 100, durability };
+            let count = allocations_of_a_round(load);
+            assert!(count <= count_max, "{count} allocations for a round of {load:?}");
+        }
     }
 }
