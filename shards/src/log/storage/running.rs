@@ -210,8 +210,10 @@ impl Storage {
         let borrowing =
             self.budget.as_ref().and_then(|budget| budget.due()).filter(|_| self.core.is_running());
         let evacuation = self.agenda.evacuator.due(&self.core).filter(|_| self.rewriter.slot().is_none());
+        let slice = self.compactor.is_busy().then(|| self.compactor.due(&self.core, &self.agenda)).flatten();
         earliest([
             journal,
+            slice,
             turn,
             reads,
             borrowing,

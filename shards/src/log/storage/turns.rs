@@ -199,10 +199,11 @@ impl Storage {
         let Self { core, agenda, scrubber, .. } = self;
         let may_sleep = self.turns.next_tick > core.now && self.is_calm();
         let alarm = |alarm: Alarm| if may_sleep { alarm } else { Alarm::default() };
+        let next_check = || self.compactor.due(core, agenda).filter(|_| !self.compactor.is_busy());
         earliest([
             alarm(agenda.retention.alarm).due_or(core.now, || agenda.retention.due(core)),
             alarm(agenda.rolls.alarm).due_or(core.now, || agenda.rolls.due(core)),
-            alarm(agenda.compactions.alarm).due_or(core.now, || self.compactor.due(core, agenda)),
+            alarm(agenda.compactions.alarm).due_or(core.now, next_check),
             alarm(scrubber.alarm).due_or(core.now, || scrubber.due(core)),
         ])
     }
