@@ -53,8 +53,8 @@ const TEARDOWN_POLL: Duration = Duration::from_millis(1);
 
 /// Maximum number of rounds per event loop iteration. In each round, the state machine receives the new events and its
 /// outputs are carried out. Most sends complete immediately, so a second round lets the state machine see their
-/// completion and send more. Without a limit, a client that reads as fast as the shard sends could occupy the core
-/// forever.
+/// completion and send more. It asks for no timers, and for mail only if some has come from outside. Without a limit, a
+/// client that reads as fast as the shard sends could occupy the core forever.
 const ROUNDS: usize = 2;
 
 /// The number of completions or small events between two looks at the clock.
@@ -112,6 +112,8 @@ pub(super) struct ShardDriver<M: Machine> {
     busy: (Duration, bool),
     /// The clients that go to another shard once their sockets are quiet.
     migrating_clients: Vec<ConnId>,
+    /// The state machine's deadline at the end of the last turn. One that this turn sets is met by the next.
+    machine_due: Option<Instant>,
     exit: Option<ShardExit>,
     counters: LoopCounters,
     /// The ring must be the last field, so that it is dropped last. A driver is dropped only when no
@@ -157,6 +159,7 @@ impl<M: Machine> ShardDriver<M> {
             wall_clock_due: Instant::ZERO,
             busy: (Duration::ZERO, false),
             migrating_clients: Vec::new(),
+            machine_due: Some(Instant::ZERO),
             exit: None,
             counters: LoopCounters::default(),
             ring,
@@ -219,14 +222,20 @@ impl<M: Machine> ShardDriver<M> {
         self.links.on_time(&mut self.ring, now);
         self.files.wants_pipes = self.links.pipes.are_wanted(now);
         for round in 0..ROUNDS {
-            self.feed(now, round == 0);
+            // A reader in this process asks for its records as soon as it is told of them.
+            if round == 0 || self.mail_router.has_outside_mail() {
+                self.feed(now);
+            }
+            self.feed_frames(now, round == 0);
+            if round == 0 {
+                self.feed_timeout(now);
+            }
             self.files.set_urgent_until(self.machine.hurried_until());
             while let Some(output) = self.machine.poll_output() {
                 self.carry_out(output);
             }
             self.links.flush(&mut self.ring, now);
             self.send_migrating_clients(now);
-            // A reader in this process asks for its records as soon as it is told of them.
             if self.links.events.is_empty() && !self.mail_router.has_outside_mail() {
                 break;
             }
@@ -303,8 +312,8 @@ impl<M: Machine> ShardDriver<M> {
         }
     }
 
-    /// Passes new events to the state machine, without collecting any output in between.
-    fn feed(&mut self, now: Instant, is_first: bool) {
+    /// Passes the disk's events and the mail to the state machine, without collecting any output in between.
+    fn feed(&mut self, now: Instant) {
         self.turns.work.disk_results += self.files.events.len();
         for event in self.files.events.drain(..) {
             if self.files.checks.front().is_some_and(|(op, _)| *op == event.op())
@@ -377,8 +386,12 @@ impl<M: Machine> ShardDriver<M> {
         if stop {
             self.listeners.stop(&mut self.ring);
         }
-        self.feed_frames(now, is_first);
-        if self.machine.poll_timeout().is_some_and(|at| at <= now) {
+    }
+
+    fn feed_timeout(&mut self, now: Instant) {
+        let is_due = |at: Instant| at <= now;
+        // The inputs of this turn may have put the deadline off.
+        if self.machine_due.is_some_and(is_due) && self.machine.poll_timeout().is_some_and(is_due) {
             self.counters.timeouts += 1;
             self.turns.work.timeouts += 1;
             self.machine.handle(now, Input::Timeout);
@@ -475,11 +488,11 @@ impl<M: Machine> ShardDriver<M> {
     /// clears the mark.
     pub fn wait(&mut self, now: Instant) -> RingWait {
         self.turns.end(now, self.spinner.spun);
-        let deadline =
-            [self.machine.poll_timeout(), self.links.next(), self.listeners.next(), self.files.due()]
-                .into_iter()
-                .flatten()
-                .min();
+        self.machine_due = self.machine.poll_timeout();
+        let deadline = [self.machine_due, self.links.next(), self.listeners.next(), self.files.due()]
+            .into_iter()
+            .flatten()
+            .min();
         let is_left_over = !self.completions.is_empty() || !self.backlog.is_empty();
         let events = is_left_over || !self.links.events.is_empty() || !self.files.events.is_empty();
         if events || deadline.is_some_and(|at| at <= now) || self.spin(now) || !self.may_sleep() {

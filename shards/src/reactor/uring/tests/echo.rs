@@ -52,6 +52,7 @@ pub(super) struct Seen {
     pub frames: u64,
     pub disk: Vec<DiskEvent>,
     pub mail: u64,
+    pub timeout_polls: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -235,6 +236,7 @@ impl Machine for Echo {
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
+        self.seen.lock().unwrap().timeout_polls += 1;
         self.deadline
     }
 

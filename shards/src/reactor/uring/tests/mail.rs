@@ -57,6 +57,16 @@ fn an_idle_shard_does_not_turn() {
 }
 
 #[test]
+fn a_turn_asks_for_the_deadline_once() {
+    let mut running = run(&Options::default());
+    let mut client = running.connect();
+    (0..100).for_each(|_| client.echo(b"again"));
+    let polls = running.seen[0].lock().unwrap().timeout_polls;
+    // The first turn has no earlier deadline to go by.
+    assert!(polls <= running.counter("loop_turns") + 1, "{polls}");
+}
+
+#[test]
 fn a_timeout_comes_when_it_is_due() {
     let mut running = run(&Options::default());
     running.link(0).send(delta(0)).unwrap();
