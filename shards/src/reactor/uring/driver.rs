@@ -280,6 +280,9 @@ impl<M: Machine> ShardDriver<M> {
         for handled in 1.. {
             let Some(c) = self.completions.pop_front() else { return };
             self.turns.work.completions += 1;
+            if matches!(c.tag.kind, CompletionKind::Recv | CompletionKind::Send) {
+                self.turns.work.bytes_copied += usize::try_from(c.result).unwrap_or(0);
+            }
             match c.tag.kind {
                 CompletionKind::Recv => {
                     self.received += usize::try_from(c.result).unwrap_or(0);

@@ -13,8 +13,6 @@ use crate::time::Instant;
 
 /// A turn of this length is a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(2);
-/// Reading the thread's counters is a system call, so turns that begin within this time share one reading.
-const READ_EVERY: Duration = Duration::from_micros(100);
 /// A shorter park has found work without sleeping.
 const SLEEP_THRESHOLD: Duration = Duration::from_micros(3);
 /// About the least that a fault for a fresh page takes.
@@ -28,6 +26,7 @@ struct ThreadUsage {
     minor_faults: u64,
     major_faults: u64,
     sleeps: u64,
+    preemptions: u64,
 }
 
 impl ThreadUsage {
@@ -42,6 +41,7 @@ impl ThreadUsage {
             minor_faults: usage.ru_minflt as u64,
             major_faults: usage.ru_majflt as u64,
             sleeps: usage.ru_nvcsw as u64,
+            preemptions: usage.ru_nivcsw as u64,
         }
     }
 
@@ -50,11 +50,13 @@ impl ThreadUsage {
             minor_faults: self.minor_faults.saturating_sub(before.minor_faults),
             major_faults: self.major_faults.saturating_sub(before.major_faults),
             sleeps: self.sleeps.saturating_sub(before.sleeps),
+            preemptions: self.preemptions.saturating_sub(before.preemptions),
         }
     }
 
-    /// Explains a turn with this usage that `took` so long, and `computed` for a part of that.
-    fn cause(self, took: Duration, computed: Duration) -> StallCause {
+    /// Explains a turn that `took` so long, and `computed` for a part of that. The usage includes that of the short
+    /// turns before it.
+    fn cause(self, took: Duration, computed: Duration, has_used_disk: bool) -> StallCause {
         if computed >= took / 2 {
             let faulting = PAGE_FAULT_TIME * u32::try_from(self.minor_faults).unwrap_or(u32::MAX);
             return if faulting >= computed / 4 { StallCause::PageFaults } else { StallCause::Work };
@@ -62,6 +64,8 @@ impl ThreadUsage {
         match self {
             Self { major_faults: 1.., .. } => StallCause::PageFaults,
             Self { sleeps: 1.., .. } => StallCause::Blocked,
+            // A park that did not sleep after all hides a sleep.
+            Self { preemptions: 0, .. } if has_used_disk => StallCause::Blocked,
             _ => StallCause::Preempted,
         }
     }
@@ -71,7 +75,7 @@ pub(super) struct TurnStalls {
     /// When this turn began, and the time that the thread had spun by then.
     began: (Instant, Duration),
     /// The last reading of the counters. Parks since then are added to its sleeps.
-    read: (Instant, ThreadUsage),
+    read: ThreadUsage,
     /// The turns' wall time, in nanoseconds.
     times: Histogram<u64>,
     counts: [u64; StallCause::ALL.len()],
@@ -83,7 +87,7 @@ impl TurnStalls {
         let times = crate::stats::durations();
         Self {
             began: (now, Duration::ZERO),
-            read: (now, ThreadUsage::read()),
+            read: ThreadUsage::read(),
             times,
             counts: Default::default(),
             longest: None,
@@ -92,27 +96,26 @@ impl TurnStalls {
 
     /// Leaves out the time since the last turn, in which the thread was parked. `spun` is the sum of all spins.
     pub fn resume(&mut self, now: Instant, spun: Duration) {
-        self.read.1.sleeps += u64::from(now - self.began.0 >= SLEEP_THRESHOLD);
-        self.begin(now, spun);
-    }
-
-    fn begin(&mut self, now: Instant, spun: Duration) {
+        self.read.sleeps += u64::from(now - self.began.0 >= SLEEP_THRESHOLD);
         self.began = (now, spun);
-        if now - self.read.0 >= READ_EVERY {
-            self.read = (now, ThreadUsage::read());
-        }
     }
 
-    /// Records the turn that ends at `now`, and used the processor for `computed`. Returns it if it was a stall.
-    pub fn end(&mut self, now: Instant, spun: Duration, computed: Duration) -> Option<Stall> {
+    /// Records the turn that ends at `now`, and returns its wall time.
+    pub fn end(&mut self, now: Instant, spun: Duration) -> Duration {
         let took = (now - self.began.0).saturating_sub(spun - self.began.1);
         self.times.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
-        let before = self.read.1;
-        self.begin(now, spun);
+        self.began = (now, spun);
+        took
+    }
+
+    /// Reads the thread's counters, which is a system call. Returns the turn that has just ended if it was a stall. It
+    /// `took` this wall time, and used the processor for `computed`.
+    pub fn read(&mut self, took: Duration, computed: Duration, has_used_disk: bool) -> Option<Stall> {
+        let (now, before) = (self.began.0, std::mem::replace(&mut self.read, ThreadUsage::read()));
         if took < STALL_THRESHOLD {
             return None;
         }
-        let stall = Stall { took, cause: self.read.1.since(before).cause(took, computed) };
+        let stall = Stall { took, cause: self.read.since(before).cause(took, computed, has_used_disk) };
         self.counts[stall.cause as usize] += 1;
         if self.longest(now).is_none_or(|longest| longest.took <= took) {
             self.longest = Some((now, stall));
@@ -127,7 +130,7 @@ impl TurnStalls {
     pub fn report(&self, stats: &mut StallStats) {
         stats.turn_times = Some(self.times.clone());
         stats.by_cause = StallCause::ALL.into_iter().zip(self.counts).collect();
-        stats.page_faults = self.read.1.minor_faults + self.read.1.major_faults;
+        stats.page_faults = self.read.minor_faults + self.read.major_faults;
     }
 }
 
@@ -140,13 +143,20 @@ mod tests {
     #[test]
     fn the_counters_tell_the_causes_apart() {
         let cause = |computed_ms: u32, minor_faults, major_faults, sleeps| {
-            ThreadUsage { minor_faults, major_faults, sleeps }.cause(10 * MS, computed_ms * MS)
+            ThreadUsage { minor_faults, major_faults, sleeps, preemptions: 0 }.cause(
+                10 * MS,
+                computed_ms * MS,
+                false,
+            )
         };
         assert_eq!(cause(9, 10, 0, 1), StallCause::Work);
         assert_eq!(cause(9, 4000, 0, 0), StallCause::PageFaults);
         assert_eq!(cause(1, 0, 1, 1), StallCause::PageFaults);
         assert_eq!(cause(1, 10, 0, 1), StallCause::Blocked);
         assert_eq!(cause(1, 10, 0, 0), StallCause::Preempted);
+        let at_disk =
+            |preemptions| ThreadUsage { preemptions, ..ThreadUsage::default() }.cause(10 * MS, MS, true);
+        assert_eq!([at_disk(0), at_disk(1)], [StallCause::Blocked, StallCause::Preempted]);
     }
 
     #[test]
@@ -155,14 +165,18 @@ mod tests {
         let at = |ms: u32| Instant::ZERO + ms * MS;
         let mut stalls = TurnStalls::new(at(0));
         stalls.resume(at(100), Duration::ZERO);
-        assert_eq!(stalls.end(at(101), Duration::ZERO, MS), None);
-        assert_eq!(stalls.end(at(110), 8 * MS, MS), None);
+        let end = |stalls: &mut TurnStalls, ms, spun, computed| {
+            let took = stalls.end(at(ms), spun);
+            stalls.read(took, computed, false)
+        };
+        assert_eq!(end(&mut stalls, 101, Duration::ZERO, MS), None);
+        assert_eq!(end(&mut stalls, 110, 8 * MS, MS), None);
         (0..10).for_each(|_| std::thread::sleep(MS));
         // The program's own code may have been paged in meanwhile.
-        stalls.read.1.major_faults = u64::MAX;
+        stalls.read.major_faults = u64::MAX;
         let stall = Some(Stall { took: 30 * MS, cause: StallCause::Blocked });
-        assert_eq!(stalls.end(at(140), 8 * MS, MS), stall);
-        assert!(stalls.end(at(145), 8 * MS, 5 * MS).is_some());
+        assert_eq!(end(&mut stalls, 140, 8 * MS, MS), stall);
+        assert!(end(&mut stalls, 145, 8 * MS, 5 * MS).is_some());
         assert_eq!([stalls.longest(at(150)), stalls.longest(at(150) + STALL_RETENTION)], [stall, None]);
         let mut stats = StallStats::default();
         stalls.report(&mut stats);

@@ -2,6 +2,9 @@
 //!
 //! A turn's time is the thread's processor time from one call of `io_uring_enter` to the next, without spinning. It
 //! includes the kernel's work on that thread, such as the copies of sends and receives.
+//!
+//! Reading that time and the thread's counters takes two system calls. So only a turn that is long or copies much is
+//! measured, and a short one counts with its wall time.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,8 +21,12 @@ use crate::time::{Instant, LogLimit};
 const BUDGET: Duration = Duration::from_micros(250);
 /// A turn of this length is logged.
 const LONG_TURN: Duration = Duration::from_millis(10);
-/// Reading the processor time is a system call, so turns that end within this time of a reading count as they passed.
-const READ_EVERY: Duration = Duration::from_micros(100);
+/// A turn is measured if the kernel has copied this much for it, which its wall time does not include.
+const MEASURED_COPY_BYTES: usize = 64 * 1024;
+/// While all turns are short, the meters are read this often. So at most this much is mistaken for a long turn's usage.
+const READ_EVERY: Duration = Duration::from_millis(10);
+/// Fewer short turns between two readings come from a shard that mostly sleeps, and are slow for its cold caches.
+const RUN_TURNS_MIN: u32 = 8;
 
 /// What one turn has done.
 #[derive(Clone, Copy, Default, Debug)]
@@ -37,6 +44,8 @@ pub(super) struct TurnWork {
     pub disk_operations: usize,
     pub sends: usize,
     pub bytes_out: usize,
+    /// The bytes of the receives and sends that have completed in the ring.
+    pub bytes_copied: usize,
 }
 
 impl fmt::Display for TurnWork {
@@ -75,6 +84,10 @@ pub(super) struct TurnMeter {
     ended: (Instant, Duration),
     /// When the processor time was last read, and that time without spinning.
     read: (Instant, Duration),
+    /// The number of turns since then, all of them short.
+    unmeasured: u32,
+    /// The mean processor time of the last run of short turns.
+    short_turn: Duration,
     pub stalls: TurnStalls,
     logged: LogLimit,
 }
@@ -84,28 +97,52 @@ impl TurnMeter {
         let times = crate::stats::durations();
         let (now, logged) = (clock::now(), LogLimit::default());
         let (ended, read) = ((now, Duration::ZERO), (now, clock::thread_time()));
-        Self { shard, work: TurnWork::default(), times, ended, read, stalls: TurnStalls::new(now), logged }
+        Self {
+            shard,
+            work: TurnWork::default(),
+            times,
+            ended,
+            read,
+            unmeasured: 0,
+            short_turn: Duration::ZERO,
+            stalls: TurnStalls::new(now),
+            logged,
+        }
     }
 
     /// Leaves out the time since the last turn, in which other tasks had the thread. `spun` is the sum of all spins.
     #[cfg(feature = "glommio")]
     pub fn resume(&mut self, now: Instant, spun: Duration) {
-        (self.ended, self.read) = ((now, spun), (now, clock::thread_time().saturating_sub(spun)));
+        (self.ended, self.read.1, self.unmeasured) =
+            ((now, spun), clock::thread_time().saturating_sub(spun), 0);
         self.stalls.resume(now, spun);
     }
 
     /// Records the turn that ends at `now`.
     pub fn end(&mut self, now: Instant, spun: Duration) {
-        let mut took = (now - self.ended.0).saturating_sub(spun - self.ended.1);
+        let since_last = (now - self.ended.0).saturating_sub(spun - self.ended.1);
         self.ended = (now, spun);
-        if now - self.read.0 >= READ_EVERY {
-            let used = clock::thread_time().saturating_sub(spun);
-            took = took.min(used.saturating_sub(self.read.1));
-            self.read = (now, used);
-        }
-        self.times.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         let (shard, work) = (self.shard, std::mem::take(&mut self.work));
-        let stall = self.stalls.end(now, spun, took);
+        let wall = self.stalls.end(now, spun);
+        let is_short = wall < BUDGET && work.bytes_copied < MEASURED_COPY_BYTES;
+        if is_short && now - self.read.0 < READ_EVERY {
+            self.unmeasured += 1;
+            return self.record(wall);
+        }
+        let total = clock::thread_time().saturating_sub(spun);
+        let (used, unmeasured) = (total.saturating_sub(self.read.1), std::mem::take(&mut self.unmeasured));
+        self.read = (now, total);
+        let took = if is_short {
+            let mean = used / (unmeasured + 1);
+            if unmeasured >= RUN_TURNS_MIN {
+                self.short_turn = mean;
+            }
+            mean
+        } else {
+            used.saturating_sub(self.short_turn * unmeasured).min(since_last)
+        };
+        self.record(took);
+        let stall = self.stalls.read(wall, took, work.disk_operations > 0);
         if let Some(Stall { took: wall, cause }) = stall
             && wall >= LONG_TURN
             && self.logged.is_due(now)
@@ -115,6 +152,10 @@ impl TurnMeter {
         } else if took >= LONG_TURN / 10 {
             tracing::debug!(%shard, "a turn of the loop took {took:.1?} of processor time; {work}");
         }
+    }
+
+    fn record(&mut self, took: Duration) {
+        self.times.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
     }
 
     /// Returns the number of turns up to each of [`TURN_BOUNDS`], and of longer ones.
@@ -144,6 +185,25 @@ mod tests {
         compute();
         turns.end(clock::now() + Duration::from_secs(1), Duration::from_secs(1) / 2);
         assert_eq!((turns.counts()[0], turns.counts()[TURN_BOUNDS.len()]), (1, 1));
+    }
+
+    #[test]
+    fn short_turns_share_a_reading_and_a_stall_among_them_is_counted() {
+        const SHORT: Duration = Duration::from_micros(50);
+        let mut turns = TurnMeter::new(ShardId(0));
+        let mut now = turns.ended.0;
+        let mut is_read = |turns: &mut TurnMeter, took| {
+            turns.stalls.resume(now + SHORT, Duration::ZERO);
+            now = now + SHORT + took;
+            turns.end(now, Duration::ZERO);
+            turns.read.0 == now
+        };
+        assert_eq!((0..1050).filter(|_| is_read(&mut turns, SHORT)).count(), 10);
+        turns.work.bytes_copied = MEASURED_COPY_BYTES;
+        assert!(is_read(&mut turns, SHORT));
+        assert!(is_read(&mut turns, LONG_TURN / 5));
+        assert_eq!(turns.stalls.longest(now).map(|stall| stall.took), Some(LONG_TURN / 5));
+        assert_eq!(turns.counts().iter().sum::<u64>(), 1052);
     }
 
     #[test]
