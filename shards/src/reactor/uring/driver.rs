@@ -307,7 +307,7 @@ impl<M: Machine> ShardDriver<M> {
                 CompletionKind::Wake => self.mail_router.on_wake_completion(&c),
                 CompletionKind::Eventfd => self.eventfd_armed = false,
                 // A wake-up carries no data. Its only purpose is to end the wait.
-                CompletionKind::Woken | CompletionKind::Ignored => {}
+                CompletionKind::Woken | CompletionKind::Timer | CompletionKind::Ignored => {}
             }
             if handled % EVENTS_PER_CLOCK_READ == 0 && is_spent(now) {
                 return;

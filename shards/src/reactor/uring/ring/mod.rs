@@ -9,6 +9,7 @@
 mod epoll;
 mod file_threads;
 mod operation;
+mod standing_timers;
 mod syscalls;
 #[cfg(test)]
 mod tests;
@@ -101,6 +102,8 @@ pub(super) enum CompletionKind {
     Recv = 6,
     Send = 7,
     Disk = 8,
+    /// One of the ring's own timeouts. The ring keeps its completion to itself.
+    Timer = 9,
 }
 
 pub(super) const SLOT_BITS: u32 = 24;
@@ -129,6 +132,7 @@ impl CompletionTag {
             6 => CompletionKind::Recv,
             7 => CompletionKind::Send,
             8 => CompletionKind::Disk,
+            9 => CompletionKind::Timer,
             other => unreachable!("a completion of the kind {other} was never asked for"),
         };
         Self { kind, slot: (bits >> 32) as u32 & ((1 << SLOT_BITS) - 1), generation: bits as u32 }

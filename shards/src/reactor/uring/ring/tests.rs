@@ -83,6 +83,23 @@ fn bytes_that_come_after_a_cancellation_wait_for_the_next_receive() {
 }
 
 #[test]
+fn the_waits_of_a_busy_ring_end_without_any_event() {
+    for mut ring in rings() {
+        let (near, mut far) = connected();
+        for _ in 0..100 {
+            far.write_all(b"abc").unwrap();
+            assert_eq!(recv(&mut ring, &near, RECV), 3);
+        }
+        let mut came = VecDeque::new();
+        for micros in (0..200).rev() {
+            ring.enter(RingWait::AtMost(Duration::from_micros(micros)));
+            ring.reap(&mut came);
+        }
+        assert!(came.is_empty(), "{came:?}");
+    }
+}
+
+#[test]
 fn a_socket_comes_back_from_another_shard() {
     for mut ring in rings() {
         let (near, mut far) = connected();

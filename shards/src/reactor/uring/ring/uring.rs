@@ -13,9 +13,11 @@ use rustix::thread::CpuSet;
 
 use super::file_threads::FileThreads;
 use super::operation::{FILE_MODE, FOLDER_MODE, FileCall, LARGE_READ_BYTES, RingOp, SocketCall};
+use super::standing_timers::{StandingTimers, TIMERS_MAX, WaitTimer};
 use super::{
     Completion, CompletionKind, CompletionTag, KernelFeatures, KernelUse, RingCounters, RingWait, SleepMode,
 };
+use crate::reactor::clock;
 use crate::reactor::lifecycle::StartError;
 use crate::refusals::Feature;
 
@@ -65,6 +67,9 @@ pub(super) struct Uring {
     /// The flags of a wait without any file call. The kernel would count it as waiting for I/O (until Linux 6.15 it does).
     idle_flags: EnterFlags,
     threads: FileThreads,
+    timers: StandingTimers,
+    /// The length of each standing timeout, which the kernel reads when it takes the entry.
+    timer_lengths: Box<[Timespec; TIMERS_MAX]>,
 }
 
 /// Creates an io_uring that this driver can work with.
@@ -104,6 +109,8 @@ impl Uring {
             file_calls_in_flight: 0,
             idle_flags,
             threads,
+            timers: StandingTimers::default(),
+            timer_lengths: Box::default(),
         }
     }
 
@@ -183,6 +190,7 @@ impl Uring {
     pub fn enter(&mut self, wait: RingWait, counters: &mut RingCounters) {
         self.has_inline_file_call = false;
         self.threads.submit();
+        let wait = self.with_standing_timer(wait);
         self.fill();
         let queued = {
             let queue = self.uring.submission();
@@ -221,6 +229,23 @@ impl Uring {
         }
     }
 
+    /// Returns a wait without a limit if the completion of a timeout will end it in time.
+    fn with_standing_timer(&mut self, wait: RingWait) -> RingWait {
+        let RingWait::AtMost(time) = wait else { return wait };
+        match self.timers.for_wait(clock::now(), time) {
+            WaitTimer::Own => return wait,
+            WaitTimer::Standing => {}
+            WaitTimer::Start(index, time) => {
+                self.timer_lengths[index] = time.into();
+                let entry = opcode::Timeout::new(&raw const self.timer_lengths[index]).build();
+                // SAFETY: the length is in a box that lives as long as the ring, and its place is not used again before
+                // the timeout's completion.
+                unsafe { self.push_entry(entry, CompletionTag::slot(CompletionKind::Timer, index as u32)) };
+            }
+        }
+        RingWait::Forever
+    }
+
     /// Whether the kernel holds completions that are not in the queue yet. It posts them only when this thread enters
     /// the kernel.
     fn kernel_has_work(&mut self) -> bool {
@@ -229,16 +254,16 @@ impl Uring {
     }
 
     pub fn reap(&mut self, into: &mut VecDeque<Completion>) {
-        into.extend(self.uring.completion().map(|c| {
+        for c in self.uring.completion() {
             let tag = CompletionTag::from_bits(c.user_data());
-            self.file_calls_in_flight -= usize::from(tag.kind == CompletionKind::Disk);
-            Completion {
-                tag,
-                result: c.result(),
-                more: cqueue::more(c.flags()),
-                buffer: cqueue::buffer_select(c.flags()),
+            if tag.kind == CompletionKind::Timer {
+                self.timers.on_completion(tag.slot as usize, c.result() == -libc::ETIME);
+                continue;
             }
-        }));
+            self.file_calls_in_flight -= usize::from(tag.kind == CompletionKind::Disk);
+            let (more, buffer) = (cqueue::more(c.flags()), cqueue::buffer_select(c.flags()));
+            into.push_back(Completion { tag, result: c.result(), more, buffer });
+        }
         self.threads.reap(into);
     }
 }
