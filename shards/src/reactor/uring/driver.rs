@@ -512,6 +512,7 @@ impl<M: Machine> ShardDriver<M> {
         self.mail_router.doorbell().up();
         let woken = clock::now();
         self.spinner.parked(woken - since);
+        self.turns.stalls.on_linked_writes(self.ring.counters.linked_writes);
         self.turns.stalls.resume(woken, self.spinner.spun);
         woken
     }

@@ -76,6 +76,7 @@ pub(super) struct TurnStalls {
     began: (Instant, Duration),
     /// The last reading of the counters. Parks since then are added to its sleeps.
     read: ThreadUsage,
+    linked_writes: u64,
     /// The turns' wall time, in nanoseconds.
     times: Histogram<u64>,
     counts: [u64; StallCause::ALL.len()],
@@ -88,6 +89,7 @@ impl TurnStalls {
         Self {
             began: (now, Duration::ZERO),
             read: ThreadUsage::read(),
+            linked_writes: 0,
             times,
             counts: Default::default(),
             longest: None,
@@ -98,6 +100,11 @@ impl TurnStalls {
     pub fn resume(&mut self, now: Instant, spun: Duration) {
         self.read.sleeps += u64::from(now - self.began.0 >= SLEEP_THRESHOLD);
         self.began = (now, spun);
+    }
+
+    /// Takes the number of the ring's linked writes so far. Each of them cuts a park into two sleeps.
+    pub fn on_linked_writes(&mut self, total: u64) {
+        self.read.sleeps += total - std::mem::replace(&mut self.linked_writes, total);
     }
 
     /// Records the turn that ends at `now`, and returns its wall time.

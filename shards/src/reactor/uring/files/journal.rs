@@ -8,8 +8,8 @@
 //! The kernel completes an RWF_DSYNC write in a worker thread on the core that took the disk's interrupt. If the shard
 //! is busy on that core, the worker has to wait. An io_uring fdatasync can run on any free core.
 //!
-//! The write and the fdatasync are not chained with `IOSQE_IO_LINK`. A chain that is split between two submissions
-//! loses its ordering, so the flush could precede the write.
+//! A small write and its fdatasync are one operation of the ring where it offers that, so that the shard needs no turn
+//! between them. After a write that fails or is short, the flush is left out.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -123,6 +123,17 @@ impl JournalWrite {
 
     pub fn unwritten(&self) -> usize {
         self.len.saturating_sub(self.done)
+    }
+
+    /// Whether the next call writes, and a flush has to follow.
+    pub fn precedes_flush(&self) -> bool {
+        self.sync && !self.flushing
+    }
+
+    /// Notes that the ring has written the remaining bytes, and has gone on to the flush by itself.
+    pub fn on_linked_write(&mut self) {
+        assert!(self.precedes_flush(), "a write is flushed once");
+        (self.done, self.flushing) = (self.len, true);
     }
 
     pub fn call(&mut self, bytes_max: usize) -> FileCall {
@@ -253,6 +264,17 @@ mod tests {
         let outcome = w.on_result(-libc::ENOSPC).unwrap();
         let (event, _) = w.finish(outcome);
         assert!(matches!(event, DiskEvent::Written { result: Err(DiskError::NoSpace), .. }));
+    }
+
+    #[test]
+    fn a_linked_flush_that_fails_is_not_tried_again() {
+        for errno in [libc::EINTR, libc::EAGAIN, libc::ENOSPC, libc::ECANCELED] {
+            let mut w = JournalWrite::new(OpNo(1), no_file(), 0, vec![Bytes::new()], 2 * SECTOR, true);
+            assert_eq!((w.on_result(4096), w.precedes_flush()), (None, true));
+            w.on_linked_write();
+            let outcome = w.on_result(-errno).unwrap();
+            assert!(matches!(w.finish(outcome).0, DiskEvent::Written { result: Err(_), .. }));
+        }
     }
 
     #[test]

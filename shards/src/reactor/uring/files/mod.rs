@@ -77,6 +77,9 @@ const ORPHANS_MAX: usize = 4;
 /// For this long after bulk, a kernel thread may still hold the locks of its file.
 const BULK_LOCK_LINGER: Duration = Duration::from_millis(200);
 
+/// One in so many writes to the journal is not linked to its flush, so that the time of the write alone is known.
+const TIMED_WRITE_EVERY: u64 = 16;
+
 /// The file extension of incomplete files, without the dot.
 const TEMPORARY: &str = "preparing";
 
@@ -418,6 +421,11 @@ impl ShardFiles {
     pub fn on_completion(&mut self, ring: &mut Ring, c: &Completion) {
         let slot = c.tag.slot;
         let mut op = self.ops[slot as usize].take().expect("an operation completes once");
+        if c.is_flush() {
+            let FileOp::Write(write) = &mut op else { unreachable!("only the journal's writes are linked") };
+            write.on_linked_write();
+            self.counters.syncs += 1;
+        }
         let result = self.after_faults(&op, c.result);
         self.background_in_flight -= usize::from(op.is_slow());
         if let Err(error) = checked(result)
@@ -694,7 +702,15 @@ impl ShardFiles {
                 && self.journal.direct
                 && self.bulk_until <= self.now
                 && !Feature::InlineWrites.is_refused();
+            // A small write is never cut into slices.
+            let is_linked = matches!(op, FileOp::Write(write) if write.precedes_flush() && write.len <= SMALL_BYTES)
+                && ring.kernel.write_and_flush
+                && self.counters.writes % TIMED_WRITE_EVERY != 1;
             match op.call(&self.journal, &self.partitions, ticket.bytes_max()) {
+                FileCall::Write { fd, from, len, position } if is_linked => {
+                    assert!(ticket.bytes_max() >= SMALL_BYTES, "a linked write has all remaining bytes");
+                    RingOp::WriteAndFlush { fd, from, len, position, is_inline: is_quiet_journal }
+                }
                 write @ FileCall::Write { len, .. } if is_quiet_journal && len as usize <= SMALL_BYTES => {
                     RingOp::File(write, pool)
                 }

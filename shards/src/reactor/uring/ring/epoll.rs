@@ -21,7 +21,7 @@ use rustix::thread::CpuSet;
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
 use super::file_threads::FileThreads;
-use super::operation::{RingOp, SocketCall};
+use super::operation::{FileCall, RingOp, SocketCall};
 use super::{
     Completion, CompletionKind, CompletionTag, KernelFeatures, RingCounters, RingWait, error_of, syscalls,
 };
@@ -100,7 +100,7 @@ struct WatchedSockets {
 
 impl Epoll {
     pub const OFFERED: KernelFeatures =
-        KernelFeatures { accept_multi: true, recv_multi: true, msg_ring: false };
+        KernelFeatures { accept_multi: true, recv_multi: true, msg_ring: false, write_and_flush: true };
 
     pub fn new(file_cores: Option<CpuSet>) -> io::Result<Self> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
@@ -137,6 +137,9 @@ impl Epoll {
             match operation {
                 RingOp::File(call, pool) | RingOp::FileOnWorker(call, pool) => {
                     return self.files.push(call, pool, tag);
+                }
+                RingOp::WriteAndFlush { fd, from, len, position, .. } => {
+                    return self.files.push_with_flush(FileCall::Write { fd, from, len, position }, tag);
                 }
                 RingOp::Socket(fd, call) => self.push_socket_call(BorrowedFd::borrow_raw(fd), call, tag),
                 RingOp::AwaitEventfd { fd, .. } => self.await_eventfd(BorrowedFd::borrow_raw(fd)),

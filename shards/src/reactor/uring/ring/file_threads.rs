@@ -31,7 +31,12 @@ pub(super) const THREADS_MAX: usize = 8;
 const IN_FLIGHT_MAX: usize = 64;
 const STACK_BYTES: usize = 256 * 1024;
 
-struct FileThreadJob(FileCall, CompletionTag);
+struct FileThreadJob {
+    call: FileCall,
+    tag: CompletionTag,
+    /// Whether the call is the write of a [`super::RingOp::WriteAndFlush`].
+    flushes: bool,
+}
 
 // SAFETY: whoever pushes a call leaves its memory alone until its completion, so only one thread uses it at a time.
 unsafe impl Send for FileThreadJob {}
@@ -88,7 +93,14 @@ impl FileThreads {
     /// # Safety
     /// As for [`super::Ring::push`].
     pub unsafe fn push(&mut self, call: FileCall, pool: FileThreadPool, tag: CompletionTag) {
-        self.pools[pool as usize].backlog.push_back(FileThreadJob(call, tag));
+        self.pools[pool as usize].backlog.push_back(FileThreadJob { call, tag, flushes: false });
+    }
+
+    /// # Safety
+    /// As for [`super::Ring::push`].
+    pub unsafe fn push_with_flush(&mut self, write: FileCall, tag: CompletionTag) {
+        let job = FileThreadJob { call: write, tag, flushes: true };
+        self.pools[FileThreadPool::Journal as usize].backlog.push_back(job);
     }
 
     pub fn has_submissions(&self) -> bool {
@@ -167,9 +179,16 @@ impl Drop for FileThreads {
 fn work(queues: &FileThreadQueues, pool: FileThreadPool, sleep_flag: &SleepFlag) {
     let jobs = &queues.jobs[pool as usize];
     while !queues.is_closed.load(Ordering::Acquire) {
-        if let Some(FileThreadJob(call, tag)) = jobs.pop() {
+        if let Some(FileThreadJob { call, mut tag, flushes }) = jobs.pop() {
             // SAFETY: whoever pushed the call keeps its descriptors and memory until the completion below is reaped.
-            let result = unsafe { syscalls::on_file(call) };
+            let mut result = unsafe { syscalls::on_file(call) };
+            if let FileCall::Write { fd, len, .. } = call
+                && flushes
+                && u32::try_from(result) == Ok(len)
+            {
+                // SAFETY: the descriptor is that of the write.
+                (tag, result) = (tag.of_flush(), unsafe { syscalls::on_file(FileCall::Fdatasync(fd)) });
+            }
             queues
                 .done
                 .push((pool, Completion::last(tag, result)))

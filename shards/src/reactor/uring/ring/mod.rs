@@ -73,6 +73,8 @@ pub(super) struct KernelFeatures {
     pub recv_multi: bool,
     /// Whether this ring can wake another ring with `IORING_OP_MSG_RING` (Linux 6.1).
     pub msg_ring: bool,
+    /// Whether a write can be linked to its flush, with one completion for both (Linux 5.17; used from 6.1 on).
+    pub write_and_flush: bool,
 }
 
 /// Identifies the owner of an operation. The kernel returns it with each of the operation's completions.
@@ -83,7 +85,7 @@ pub(super) struct CompletionTag {
     /// value fits in 24 bits.
     pub slot: u32,
     /// Distinguishes successive connections that use the same table index. This is the low 32 bits of a reuse counter,
-    /// or 0 if the operation has no connection.
+    /// or 0 if the operation has no connection. The flush of a [`RingOp::WriteAndFlush`] has 1.
     pub generation: u32,
 }
 
@@ -115,6 +117,10 @@ impl CompletionTag {
 
     pub fn slot(kind: CompletionKind, slot: u32) -> Self {
         Self { kind, slot, generation: 0 }
+    }
+
+    fn of_flush(self) -> Self {
+        Self { generation: 1, ..self }
     }
 
     pub fn to_bits(self) -> u64 {
@@ -158,6 +164,11 @@ impl Completion {
         self.more
     }
 
+    /// Whether a [`RingOp::WriteAndFlush`] has written all its bytes, so that this is the result of its flush.
+    pub fn is_flush(&self) -> bool {
+        self.tag.kind == CompletionKind::Disk && self.tag == self.tag.of_flush()
+    }
+
     /// Returns the id of the provided buffer that holds the received bytes.
     pub fn buffer(&self) -> Option<u16> {
         self.buffer
@@ -178,6 +189,8 @@ pub(super) struct RingCounters {
     pub submitted: u64,
     pub completions: u64,
     pub overflows: u64,
+    /// The writes whose end wakes the shard's thread within its wait, so that the kernel begins their flush.
+    pub linked_writes: u64,
 }
 
 pub(super) struct Ring {

@@ -18,6 +18,17 @@ pub enum RingOp {
     File(FileCall, FileThreadPool),
     /// Like [`Self::File`], but io_uring makes no attempt on the shard's own thread.
     FileOnWorker(FileCall, FileThreadPool),
+    /// A write of the journal, and an fdatasync that begins only if all of it was written. It completes once: with the
+    /// write's result if that failed or was short, and else with the flush's, as [`super::Completion::is_flush`] tells.
+    /// Needs `KernelFeatures::write_and_flush`.
+    WriteAndFlush {
+        fd: RawFd,
+        from: *const u8,
+        len: u32,
+        position: u64,
+        /// Whether io_uring attempts the write on the shard's own thread.
+        is_inline: bool,
+    },
     /// Completes once the eventfd has been written to. It may store the eventfd's count.
     AwaitEventfd {
         fd: RawFd,

@@ -111,6 +111,64 @@ fn a_socket_comes_back_from_another_shard() {
     }
 }
 
+/// Returns a file without a name.
+fn scratch_file(name: &str) -> std::fs::File {
+    let path = std::env::temp_dir().join(format!("highwater-{name}-{}", std::process::id()));
+    let file = std::fs::File::create(&path).unwrap();
+    std::fs::remove_file(path).unwrap();
+    file
+}
+
+fn start_write_and_flush(ring: &mut Ring, fd: RawFd, from: *const u8, len: usize, is_inline: bool) {
+    let operation = RingOp::WriteAndFlush { fd, from, len: len as u32, position: 0, is_inline };
+    // SAFETY: the callers' memory is never freed, and they wait for the completion.
+    unsafe { ring.push(operation, CompletionTag::slot(CompletionKind::Disk, 5)) };
+}
+
+#[test]
+fn a_flush_follows_only_a_whole_write_and_the_two_complete_once() {
+    // Larger than any page.
+    const HALF: usize = 64 * 1024;
+    // SAFETY: the mapping is new, and the half that becomes unreadable is only passed to the kernel.
+    let memory = unsafe {
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+        let memory = libc::mmap(std::ptr::null_mut(), 2 * HALF, libc::PROT_READ, flags, -1, 0);
+        assert_eq!(libc::mprotect(memory.byte_add(HALF), HALF, libc::PROT_NONE), 0);
+        memory.cast_const().cast::<u8>()
+    };
+    let (file, null) = (scratch_file("linked"), std::fs::File::create("/dev/null").unwrap());
+    let read_only = std::fs::File::open("/dev/null").unwrap();
+    for mut ring in rings().filter(|ring| ring.kernel.write_and_flush) {
+        for is_inline in [true, false] {
+            let mut outcome = |file: &std::fs::File, len| {
+                start_write_and_flush(&mut ring, file.as_raw_fd(), memory, len, is_inline);
+                let came = completions(&mut ring, 1);
+                assert_eq!((came.len(), came[0].tag.slot), (1, 5));
+                (came[0].is_flush(), came[0].result)
+            };
+            assert_eq!(outcome(&read_only, HALF), (false, -libc::EBADF));
+            let short = outcome(&file, 2 * HALF);
+            assert!(matches!(short, (false, result) if result <= HALF as i32), "{short:?}");
+            assert_eq!(outcome(&null, HALF), (true, -libc::EINVAL));
+            assert_eq!(outcome(&file, HALF), (true, 0));
+        }
+    }
+}
+
+#[test]
+fn a_write_stays_with_its_flush_where_the_submission_queue_ends() {
+    let read_only = std::fs::File::open("/dev/null").unwrap();
+    for mut ring in rings().filter(|ring| ring.kernel.write_and_flush) {
+        for before in uring::SQ_ENTRIES - 2..=uring::SQ_ENTRIES {
+            (0..before).for_each(|_| ring.cancel(RECV));
+            start_write_and_flush(&mut ring, read_only.as_raw_fd(), b"x".as_ptr(), 1, true);
+            // A flush on its own would complete too.
+            let came = completions(&mut ring, 1);
+            assert!(came.len() == 1 && !came[0].is_flush() && !ring.has_submissions(), "{came:?}");
+        }
+    }
+}
+
 #[test]
 fn the_journal_and_sockets_go_on_while_all_other_file_calls_block() {
     let fifo = std::env::temp_dir().join(format!("highwater-fifo-{}", std::process::id()));

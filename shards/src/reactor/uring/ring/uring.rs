@@ -23,7 +23,7 @@ use crate::refusals::Feature;
 
 /// The size of the submission queue, which is the largest number of operations that one system call submits. Further
 /// operations wait for the next event loop iteration.
-const SQ_ENTRIES: u32 = 1024;
+pub(super) const SQ_ENTRIES: u32 = 1024;
 
 /// The size of the completion queue. On overflow, the kernel buffers completions in its own memory, which is slower.
 /// The `overflows` counter records this.
@@ -56,11 +56,22 @@ const WORKERS_MAX: u32 = 64;
 /// The buffer group id of the provided buffers. Each io_uring has only this one group.
 const GROUP: u16 = 0;
 
+/// Entries that go into the submission queue together.
+enum Submission {
+    One(squeue::Entry),
+    /// A write and its flush. The kernel keeps their order only if it gets both in one call.
+    Linked([squeue::Entry; 2]),
+}
+
 pub(super) struct Uring {
     uring: IoUring,
     /// Operations waiting for room in the submission queue. Their number is bounded, because connections, files and
     /// cross-core messages each have an in-flight limit.
-    backlog: VecDeque<squeue::Entry>,
+    backlog: VecDeque<Submission>,
+    /// The file calls that follow all else in the next submission, so that sends do not wait for the file system.
+    last: Vec<Submission>,
+    /// The place in the submission queue of each linked flush that the kernel has not taken yet.
+    flush_places: Vec<usize>,
     /// Whether the next submission has a file call that does not go straight to a worker.
     pub has_inline_file_call: bool,
     file_calls_in_flight: usize,
@@ -105,6 +116,8 @@ impl Uring {
         Self {
             uring,
             backlog: VecDeque::new(),
+            last: Vec::new(),
+            flush_places: Vec::new(),
             has_inline_file_call: false,
             file_calls_in_flight: 0,
             idle_flags,
@@ -147,9 +160,24 @@ impl Uring {
             return unsafe { self.threads.push(call, pool, tag) };
         }
         self.file_calls_in_flight += usize::from(tag.kind == CompletionKind::Disk);
-        self.has_inline_file_call |= matches!(operation, RingOp::File(..));
-        // SAFETY: the caller answers for the operation's memory.
-        unsafe { self.push_entry(entry(operation), tag) };
+        match operation {
+            RingOp::WriteAndFlush { fd, from, len, position, is_inline } => {
+                self.has_inline_file_call |= is_inline;
+                // A write that fails or is short completes, and the kernel drops its flush without a completion.
+                let mut flags = squeue::Flags::IO_LINK | squeue::Flags::SKIP_SUCCESS;
+                flags.set(squeue::Flags::ASYNC, !is_inline);
+                let write = file_entry(FileCall::Write { fd, from, len, position }).flags(flags);
+                let flush = file_entry(FileCall::Fdatasync(fd)).flags(squeue::Flags::ASYNC);
+                let both = [write.user_data(tag.to_bits()), flush.user_data(tag.of_flush().to_bits())];
+                self.last.push(Submission::Linked(both));
+            }
+            RingOp::File(..) => {
+                self.has_inline_file_call = true;
+                self.last.push(Submission::One(entry(operation).user_data(tag.to_bits())));
+            }
+            // SAFETY: the caller answers for the operation's memory.
+            _ => unsafe { self.push_entry(entry(operation), tag) },
+        }
     }
 
     pub fn cancel(&mut self, tag: CompletionTag) {
@@ -161,26 +189,35 @@ impl Uring {
         let entry = entry.user_data(tag.to_bits());
         // SAFETY: the caller answers for the entry's memory.
         if !self.backlog.is_empty() || unsafe { self.uring.submission().push(&entry) }.is_err() {
-            self.backlog.push_back(entry);
+            self.backlog.push_back(Submission::One(entry));
         }
     }
 
     fn fill(&mut self) {
-        if self.backlog.is_empty() {
+        if self.backlog.is_empty() && self.last.is_empty() {
             return;
         }
+        self.backlog.extend(self.last.drain(..));
         let mut queue = self.uring.submission();
-        while let Some(entry) = self.backlog.front() {
-            // SAFETY: whoever pushed the entry answers for its memory.
-            if unsafe { queue.push(entry) }.is_err() {
+        while let Some(submission) = self.backlog.front() {
+            let entries = match submission {
+                Submission::One(entry) => std::slice::from_ref(entry),
+                Submission::Linked(both) => both,
+            };
+            // SAFETY: whoever pushed the entries answers for their memory.
+            if unsafe { queue.push_multiple(entries) }.is_err() {
                 break;
+            }
+            if matches!(submission, Submission::Linked(_)) {
+                self.flush_places.push(queue.len() - 1);
             }
             self.backlog.pop_front();
         }
     }
 
     pub fn has_submissions(&mut self) -> bool {
-        !self.backlog.is_empty() || !self.uring.submission().is_empty() || self.threads.has_submissions()
+        let has_own = !self.backlog.is_empty() || !self.last.is_empty();
+        has_own || !self.uring.submission().is_empty() || self.threads.has_submissions()
     }
 
     pub fn has_completions(&mut self) -> bool {
@@ -219,6 +256,10 @@ impl Uring {
             }
         };
         counters.enters += 1;
+        if !self.flush_places.is_empty() {
+            counters.linked_writes += self.flush_places.len() as u64;
+            advance_places(&mut self.flush_places, queued - self.uring.submission().len());
+        }
         if let Err(e) = entered {
             match e.raw_os_error() {
                 // The time is over, a signal arrived, or completions have to be
@@ -268,6 +309,16 @@ impl Uring {
     }
 }
 
+/// Notes that the kernel has `taken` so many entries. It stops short of the queue's end only if it has no memory.
+fn advance_places(flush_places: &mut Vec<usize>, taken: usize) {
+    assert!(
+        !flush_places.contains(&taken),
+        "the kernel has run out of memory between a write of the journal and its flush, so this shard cannot continue"
+    );
+    flush_places.retain(|place| *place > taken);
+    flush_places.iter_mut().for_each(|place| *place -= taken);
+}
+
 /// Whether io_uring lacks the call, or the call may copy much. Newer kernels keep the workers of a pinned thread on its
 /// core, while the shard's own threads can use a spare one.
 fn needs_thread(call: FileCall) -> bool {
@@ -295,6 +346,7 @@ fn entry(operation: RingOp) -> squeue::Entry {
         RingOp::Socket(fd, call) => socket_entry(Fd(fd), call),
         RingOp::File(call, _) => file_entry(call),
         RingOp::FileOnWorker(call, _) => file_entry(call).flags(squeue::Flags::ASYNC),
+        RingOp::WriteAndFlush { .. } => unreachable!("it takes two entries"),
         RingOp::AwaitEventfd { fd, count } => opcode::Read::new(Fd(fd), count.cast(), 8).build(),
         RingOp::Wake { ring } => {
             opcode::MsgRingData::new(Fd(ring), 0, CompletionTag::WOKEN.to_bits(), None).build()
@@ -425,7 +477,10 @@ fn probe(uring: &IoUring) -> Result<KernelFeatures, StartError> {
         return Err(too_old());
     }
     let last = if Feature::NewRing.is_refused() { opcode::LinkAt::CODE } else { u8::MAX };
-    KernelFeatures::with(|code| code <= last && probe.is_supported(code)).ok_or_else(too_old)
+    let mut kernel =
+        KernelFeatures::with(|code| code <= last && probe.is_supported(code)).ok_or_else(too_old)?;
+    kernel.write_and_flush &= uring.params().is_feature_skip_cqe_on_success();
+    Ok(kernel)
 }
 
 impl KernelFeatures {
@@ -436,7 +491,8 @@ impl KernelFeatures {
         let v5_19 = has(opcode::Socket::CODE);
         let v6_0 = has(opcode::SendZc::CODE);
         let v6_1 = has(opcode::SendMsgZc::CODE);
-        let kernel = Self { accept_multi: v5_19, recv_multi: v5_19 && v6_0, msg_ring: v6_1 };
+        let kernel =
+            Self { accept_multi: v5_19, recv_multi: v5_19 && v6_0, msg_ring: v6_1, write_and_flush: v6_1 };
         REQUIRED_OPS.into_iter().all(has).then_some(kernel)
     }
 }
@@ -455,8 +511,23 @@ mod tests {
         );
         assert_eq!(
             KernelFeatures::with(|_| true),
-            Some(KernelFeatures { accept_multi: true, recv_multi: true, msg_ring: true })
+            Some(KernelFeatures {
+                accept_multi: true,
+                recv_multi: true,
+                msg_ring: true,
+                write_and_flush: true
+            })
         );
+    }
+
+    #[test]
+    #[should_panic(expected = "between a write of the journal and its flush")]
+    fn a_flush_that_the_kernel_has_parted_from_its_write_is_never_submitted() {
+        let mut places = vec![1, 6];
+        advance_places(&mut places, 0);
+        advance_places(&mut places, 2);
+        assert_eq!(places, [4]);
+        advance_places(&mut places, 4);
     }
 
     #[test]
