@@ -382,6 +382,10 @@ impl SocketConn {
         }
     }
 
+    pub fn has_unsent(&self) -> bool {
+        !self.send.is_done() || self.tls.as_ref().is_some_and(|tls| !tls.plain.is_empty())
+    }
+
     /// Sends the queued buffers unless a send is in flight. With `may_at_once`, a small send bypasses io_uring.
     ///
     /// Returns the number of bytes to report as sent:

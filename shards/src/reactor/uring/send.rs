@@ -2,12 +2,12 @@
 //! buffers stay alive until their operation has completed.
 //!
 //! Small sends normally use a direct non-blocking system call. The receiver wakes sooner, and this core needs no extra
-//! event loop iteration to reap a completion. For example, a leader with two followers needs three iterations per
-//! record instead of five. That saves 4 % of its CPU time and about 3 % of the p50 latency.
+//! event loop iteration to reap a completion.
 //!
-//! A send goes through io_uring in three cases:
+//! A send goes through io_uring in four cases:
 //! - The send is large.
 //! - Many connections send in the same iteration, so they share the cost of the extra iteration.
+//! - Several peers are sent to in the same iteration, so that all have their records before any of them runs.
 //! - The socket had no room for some of the bytes.
 //!
 //! Adjacent small parts are merged before a vectored write, because the kernel handles one part faster than many. For

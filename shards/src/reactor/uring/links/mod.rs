@@ -596,6 +596,13 @@ impl ConnTable {
         }
         let mut dirty = std::mem::take(&mut self.dirty);
         let may_at_once = dirty.len() <= DIRECT_SEND_CONNECTIONS_MAX || !ring.batches_sends();
+        // A follower that a direct send wakes may take this core, and the next follower would wait for it.
+        let is_sending_peer = |slot: &&u32| {
+            let conn = self.slots[**slot as usize].conn.as_ref();
+            conn.is_some_and(|conn| conn.remote_kind == RemoteKind::Peer && conn.has_unsent())
+        };
+        let peers_share_call =
+            may_at_once && ring.batches_sends() && dirty.iter().filter(is_sending_peer).count() > 1;
         for slot in dirty.drain(..) {
             let entry = &mut self.slots[slot as usize];
             let Some(conn) = &mut entry.conn else { continue };
@@ -604,6 +611,7 @@ impl ConnTable {
                 conn.send.clear();
             }
             let was_in_flight = conn.send.is_in_flight();
+            let may_at_once = may_at_once && !(peers_share_call && conn.remote_kind == RemoteKind::Peer);
             let taken = conn.start_send(ring, &mut self.pipes, may_at_once);
             if taken > 0 {
                 conn.sent(now, taken, &mut self.events);

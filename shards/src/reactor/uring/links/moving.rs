@@ -26,8 +26,7 @@ impl ConnTable {
     pub fn is_quiet(&mut self, id: ConnId) -> Option<bool> {
         let has_events = self.events.iter().any(|event| event.is_of_client(id));
         let (_, conn) = self.find(id).filter(|(_, conn)| conn.closing.is_none())?;
-        let is_sent = conn.send.is_done() && conn.tls.as_ref().is_none_or(|tls| tls.plain.is_empty());
-        Some(is_sent && matches!(conn.recv, RecvInFlight::None) && !conn.dirty && !has_events)
+        Some(!conn.has_unsent() && matches!(conn.recv, RecvInFlight::None) && !conn.dirty && !has_events)
     }
 
     /// Forgets a quiet connection without closing it.

@@ -236,7 +236,9 @@ impl Uring {
             }
             queue.len()
         };
-        if wait == RingWait::No && queued == 0 && !self.kernel_has_work() {
+        // Sends that went with a file call have completed already.
+        let ends_at_once = wait == RingWait::No || !self.uring.completion().is_empty();
+        if ends_at_once && queued == 0 && !self.kernel_has_work() {
             return;
         }
         let submitter = self.uring.submitter();

@@ -276,3 +276,17 @@ fn two_shards_that_adopt_both_ends_of_a_connection_talk_until_they_stop() {
     running.until("frames to go to and fro", |seen| seen.frames > 2000);
     assert_eq!(running.stop(), [ShardExit::Stopped, ShardExit::Stopped]);
 }
+
+#[test]
+fn what_several_peers_are_sent_in_one_turn_keeps_its_order_through_full_sockets() {
+    let mut running = run(&Options::default());
+    let mut peers = [adopt(&mut running, true), adopt(&mut running, true)];
+    // Nothing is read until all is sent, and that is more than the sockets hold.
+    let frames = Vec::from_iter((0..1000).map(|seed| pattern(8000 + seed, seed)));
+    for frame in &frames {
+        peers.iter_mut().for_each(|peer| peer.send(frame));
+    }
+    for peer in &mut peers {
+        assert!(frames.iter().all(|frame| peer.recv() == *frame));
+    }
+}
