@@ -52,6 +52,7 @@ const PACKAGES: [Package; 2] = [
             ("quorum", Pure(0)),
             ("repair", Pure(0)),
             ("sort", Pure(0)),
+            ("spares", Pure(0)),
             ("stats", Pure(0)),
             ("tier", Pure(0)),
             ("observation", Pure(0)),

@@ -14,6 +14,8 @@
 
 use bytes::Bytes;
 
+use crate::spares;
+
 /// Size of the length field that precedes each frame, in bytes.
 pub const PREFIX: usize = 4;
 
@@ -148,7 +150,7 @@ fn split_small_frames<'a>(input: &'a [u8], frame_bytes_max: u32, each: &mut impl
     while let Some(next) = frame_end(end) {
         end = next;
     }
-    let run = Bytes::copy_from_slice(&input[..end]);
+    let run = spares::copy(&input[..end]);
     let mut start = 0;
     while start < end {
         let frame_end = frame_end(start).expect("found above");
@@ -214,7 +216,7 @@ impl FrameAssembler {
                         let (frame, rest) = input.split_at(body_len);
                         self.state = BETWEEN_FRAMES;
                         input = rest;
-                        each(Bytes::copy_from_slice(frame));
+                        each(spares::copy(frame));
                     } else {
                         let (bytes, spare_bytes) = (Vec::new(), self.spare_bytes);
                         self.state =
@@ -232,7 +234,7 @@ impl FrameAssembler {
                 AssemblerState::Taken => panic!("a frame assembler is not fed while its body is out"),
                 AssemblerState::Raw => {
                     if !input.is_empty() {
-                        each(Bytes::copy_from_slice(input));
+                        each(spares::copy(input));
                     }
                     return Ok(());
                 }

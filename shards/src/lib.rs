@@ -43,6 +43,8 @@ pub mod repair;
 pub mod shard;
 #[doc(hidden)]
 pub mod sort;
+#[doc(hidden)]
+pub mod spares;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod stats;
 #[cfg_attr(not(internals), doc(hidden))]

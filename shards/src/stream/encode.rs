@@ -6,6 +6,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{Ack, FromFollower, FromLeader, Handle, Hello, MAGIC, ReadEnds, Refusal, Subscribe};
 use crate::frame::PREFIX;
 use crate::ids::{LeaderEpoch, ShardId};
+use crate::spares;
+
+/// The buffer of messages takes this much room at a time, once it has less than [`MESSAGE_BYTES`].
+const BUFFER_BYTES: usize = 1024;
+/// The length field and a message of the usual kinds fit into this.
+const MESSAGE_BYTES: usize = 64;
 
 /// Collects messages into one frame. Record bytes are not copied.
 #[derive(Debug, Default)]
@@ -58,7 +64,11 @@ impl Encoder {
 
     /// Adds one message. `kind` is its first byte, and `put` writes its fields.
     pub(super) fn put(&mut self, kind: u8, put: impl FnOnce(&mut BytesMut)) {
+        if self.open.capacity() - self.open.len() < MESSAGE_BYTES {
+            self.open.reserve(BUFFER_BYTES);
+        }
         if self.len == 0 {
+            self.parts = spares::list();
             self.open.put_bytes(0, PREFIX);
         }
         let before = self.open.len();
@@ -143,7 +153,7 @@ impl Encoder {
                 out.put_u64(b);
             }),
             FromLeader::Records { handle, leader_epoch, ends, batches } => {
-                self.records(handle, leader_epoch, ends, vec![batches]);
+                self.records(handle, leader_epoch, ends, spares::list_of(batches));
             }
             FromLeader::Watermark { handle, ends } => self.put(20, |out| {
                 out.put_u32(handle.0);
@@ -161,6 +171,7 @@ impl Encoder {
         mut batches: Vec<Bytes>,
     ) {
         self.drain_records(handle, leader_epoch, ends, &mut batches);
+        spares::keep_list(batches);
     }
 
     /// Like [`Self::records`], but leaves the emptied vector to the caller.

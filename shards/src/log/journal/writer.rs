@@ -60,6 +60,7 @@ use crate::batch;
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, SECTOR};
 use crate::log::{FatalReason, Lsn, Note};
+use crate::spares;
 use crate::stats::JournalStats;
 use crate::time::Instant;
 
@@ -346,7 +347,7 @@ impl JournalWriter {
         let len_max = self.config.chunk_bytes_max.max(len_min).min(left / SECTOR * SECTOR);
         let len_max = self.blocks.begin(lead + len_min, lead + len_max) - lead;
         let block = self.blocks.current();
-        let mut parts = Vec::new();
+        let mut parts = spares::list();
         if lead > 0 {
             let header = FileHeader {
                 shard: self.config.shard,

@@ -17,6 +17,8 @@ use std::io::IoSlice;
 #[cfg(feature = "tls")]
 use std::sync::Arc;
 
+use bytes::BytesMut;
+
 use crate::front::VerifiedCertificate;
 #[cfg(feature = "tls")]
 pub use session::provider;
@@ -100,7 +102,7 @@ pub(super) trait TlsSession: Send + Sync {
     /// Encrypts `plain` and appends the resulting TLS records to `records`, along with any pending TLS protocol
     /// messages. If `is_last` is set, a `close_notify` alert follows. Returns `false` if the session keys have reached
     /// their usage limit, which is 2^24 records with TLS 1.2.
-    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) -> bool;
+    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut BytesMut) -> bool;
 
     /// Returns the client's certificate and its expiry time in ms since 1970, or `None` if the client presented no
     /// certificate.

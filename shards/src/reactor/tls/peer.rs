@@ -4,6 +4,7 @@ use std::io::IoSlice;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use rustls::client::UnbufferedClientConnection;
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, InsufficientSizeError, UnbufferedStatus};
@@ -156,8 +157,8 @@ impl TlsSession for PeerSession {
         self.open(bytes, from).map_err(explain).inspect_err(|_| bytes.truncate(from))
     }
 
-    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) -> bool {
-        records.extend(std::mem::take(&mut self.outgoing));
+    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut BytesMut) -> bool {
+        records.extend_from_slice(&std::mem::take(&mut self.outgoing));
         match &mut self.records {
             Some(layer) => layer.seal(plain, is_last, records).is_ok(),
             None => plain.is_empty(),
@@ -224,7 +225,7 @@ mod tests {
     }
 
     fn send(ours: &mut PeerSession, theirs: &mut Connection, parts: &[&[u8]]) -> Result<Vec<u8>, Error> {
-        let (mut records, mut plain) = (Vec::new(), Vec::new());
+        let (mut records, mut plain) = (BytesMut::new(), Vec::new());
         assert!(ours.encrypt(
             &Vec::from_iter(parts.iter().map(|part| IoSlice::new(part))),
             false,
@@ -286,7 +287,7 @@ mod tests {
         const RECORD: usize = 22 + 1;
         const KEY_UPDATE: usize = 22 + 5;
         let sent_bytes = |ours: &mut PeerSession, theirs: &mut Connection| {
-            let mut records = Vec::new();
+            let mut records = BytesMut::new();
             ours.encrypt(&[IoSlice::new(b"x")], false, &mut records);
             theirs.read_tls(&mut &records[..]).unwrap();
             theirs.process_new_packets().unwrap();
@@ -328,7 +329,7 @@ mod tests {
         assert!(matches!(send(&mut ours, &mut theirs, &[]), Err(Error::AlertReceived(_))));
 
         let (mut ours, mut theirs) = established(true, 0);
-        let mut records = Vec::new();
+        let mut records = BytesMut::new();
         ours.encrypt(&[], true, &mut records);
         theirs.read_tls(&mut &records[..]).unwrap();
         assert!(theirs.process_new_packets().unwrap().peer_has_closed());

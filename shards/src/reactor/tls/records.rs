@@ -10,6 +10,7 @@
 use std::io::IoSlice;
 use std::ops::Range;
 
+use bytes::BytesMut;
 use ring::aead::{self, Aad, LessSafeKey, UnboundKey};
 use rustls::client::ClientConnectionData;
 use rustls::crypto::cipher::{Iv, Nonce};
@@ -61,11 +62,11 @@ impl TrafficKey {
     }
 
     /// Appends one record. `fill` appends its plaintext.
-    fn seal(&mut self, kind: u8, records: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<u8>)) {
+    fn seal(&mut self, kind: u8, records: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
         let start = records.len();
         records.extend_from_slice(&[APPLICATION_DATA, 3, 3, 0, 0]);
         fill(records);
-        records.push(kind);
+        records.extend_from_slice(&[kind]);
         let (header, plain) = records[start..].split_at_mut(HEADER_BYTES);
         assert!(plain.len() <= PLAIN_BYTES_MAX + 1, "the plaintext fits one record");
         header[3..].copy_from_slice(&((plain.len() + TAG_BYTES) as u16).to_be_bytes());
@@ -130,7 +131,12 @@ impl RecordLayer {
     }
 
     /// Appends `plain` to `records`, and then a `close_notify` if `is_last`.
-    pub fn seal(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) -> Result<(), Error> {
+    pub fn seal(
+        &mut self,
+        plain: &[IoSlice<'_>],
+        is_last: bool,
+        records: &mut BytesMut,
+    ) -> Result<(), Error> {
         let mut parts = plain.iter().map(|part| &**part).filter(|part| !part.is_empty());
         let mut next = parts.next().filter(|_| !self.has_sent_close);
         while next.is_some() {
@@ -151,7 +157,7 @@ impl RecordLayer {
         Ok(())
     }
 
-    fn update_key_if_due(&mut self, records: &mut Vec<u8>) -> Result<(), Error> {
+    fn update_key_if_due(&mut self, records: &mut BytesMut) -> Result<(), Error> {
         // The last record of a key is the one that retires it.
         if std::mem::take(&mut self.owes_key_update) || self.sending.sequence + 1 >= self.records_per_key_max
         {

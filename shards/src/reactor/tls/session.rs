@@ -5,6 +5,7 @@ use std::io::{BufRead as _, IoSlice, Write as _};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use bytes::{BufMut as _, BytesMut};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self, cipher_suite, kx_group};
 use rustls::pki_types::UnixTime;
@@ -75,14 +76,14 @@ impl TlsSession for Connection {
         Ok(false)
     }
 
-    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) -> bool {
+    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut BytesMut) -> bool {
         let len = plain.iter().map(|part| part.len()).sum();
         let is_taken = len == 0 || self.writer().write_vectored(plain).ok() == Some(len);
         if is_last {
             self.send_close_notify();
         }
         while self.wants_write() {
-            self.write_tls(records).expect("a vector takes all bytes");
+            self.write_tls(&mut (&mut *records).writer()).expect("a buffer takes all bytes");
         }
         is_taken
     }

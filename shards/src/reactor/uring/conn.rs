@@ -27,6 +27,7 @@ use crate::front::{CloseReason, Duplex, DuplexEvent, VerifiedCertificate};
 use crate::ids::ConnId;
 use crate::reactor::permits::DescriptorPermit;
 use crate::shard::{ClientInput, Input, Machine, PeerInput};
+use crate::spares;
 use crate::time::Instant;
 
 /// A frame with at least this many bytes still to arrive gets its own receive buffer instead of the shared buffers.
@@ -375,11 +376,12 @@ impl SocketConn {
         unsafe { ring.push(RingOp::Socket(self.socket.as_raw_fd(), call), self.tag(CompletionKind::Recv)) };
     }
 
-    pub fn queue(&mut self, parts: Vec<Bytes>) {
+    pub fn queue(&mut self, mut parts: Vec<Bytes>) {
         match &mut self.tls {
-            Some(tls) => tls.plain.extend(parts),
-            None => self.send.push(parts),
+            Some(tls) => tls.plain.extend(parts.drain(..)),
+            None => self.send.push(parts.drain(..)),
         }
+        spares::keep_list(parts);
     }
 
     pub fn has_unsent(&self) -> bool {

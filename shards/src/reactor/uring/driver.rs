@@ -44,6 +44,7 @@ use crate::reactor::handover::ToDriver;
 use crate::reactor::lifecycle::ShardExit;
 use crate::reactor::permits::DescriptorPermits;
 use crate::shard::{ClientInput, FatalReason, Input, Machine, Output, PeerInput, WALL_CLOCK_EVERY};
+use crate::spares;
 use crate::time::Instant;
 
 /// The longest time that an exiting shard waits for its operations in flight to complete.
@@ -214,6 +215,7 @@ impl<M: Machine> ShardDriver<M> {
             self.wall_clock_due = now + WALL_CLOCK_EVERY;
             self.machine.set_wall_clock(now, clock::wall_ms());
             self.files.agree_on_window(|learnt| self.machine.agree_on_disk_window(learnt));
+            spares::release_buffers();
         }
         // New input waits in the kernel while small frames are left over.
         if self.backlog.small.is_empty() {

@@ -28,6 +28,7 @@ use bytes::{Buf, Bytes};
 
 use super::pipes::PipedWindows;
 use super::ring::{CompletionTag, Ring, RingOp, SocketCall, share_of_turn};
+use crate::spares;
 
 /// Maximum number of parts in one send. This is the kernel's limit, IOV_MAX.
 const PARTS_MAX: usize = 1024;
@@ -184,10 +185,10 @@ impl SendQueue {
                 more += 1;
             }
             room = room.saturating_sub(len);
-            let mut run = Vec::with_capacity(len);
+            let mut run = spares::buffer(len);
             run.extend_from_slice(&part);
             self.waiting.drain(..more).for_each(|next| run.extend_from_slice(&next));
-            self.sending.push_back(Bytes::from(run));
+            self.sending.push_back(spares::freeze(run));
         }
     }
 

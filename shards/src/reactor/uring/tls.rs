@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::{Buf as _, Bytes};
 
 use crate::reactor::tls::{ListenerTls, TlsSession};
+use crate::spares;
 
 /// Maximum number of plaintext bytes encrypted for one send. Encrypting this much takes about 60 us.
 const SEND_BYTES_MAX: usize = 256 * 1024;
@@ -17,6 +18,8 @@ const SEND_BYTES_MAX: usize = 256 * 1024;
 const RECORD_BYTES: usize = 16 * 1024;
 /// Upper bound on the bytes that a TLS record adds to its plaintext.
 const RECORD_OVERHEAD: usize = 32;
+/// The list of up to this many parts is on the stack.
+const FEW_PARTS: usize = 16;
 /// Upper bound on a TLS handshake's stack usage, in bytes.
 const STACK_BYTES: usize = if cfg!(debug_assertions) { 256 * 1024 } else { 48 * 1024 };
 
@@ -56,19 +59,24 @@ impl TlsLayer {
     /// Encrypts buffered plaintext and returns the next TLS records to send. If `is_closing` is set, a `close_notify`
     /// alert is appended once all plaintext has been encrypted.
     pub fn encrypt(&mut self, is_closing: bool) -> Option<Bytes> {
-        let mut parts = Vec::new();
-        let mut len = 0;
+        let (mut few, mut many) = ([IoSlice::new(&[]); FEW_PARTS], Vec::new());
+        let (mut count, mut len) = (0, 0);
         for part in &self.plain {
-            let part = &part[..part.len().min(SEND_BYTES_MAX - len)];
-            parts.push(IoSlice::new(part));
-            len += part.len();
+            let part = IoSlice::new(&part[..part.len().min(SEND_BYTES_MAX - len)]);
+            if self.plain.len() <= FEW_PARTS {
+                few[count] = part;
+            } else {
+                many.push(part);
+            }
+            (count, len) = (count + 1, len + part.len());
             if len == SEND_BYTES_MAX {
                 break;
             }
         }
-        let mut records = Vec::with_capacity(len + len.div_ceil(RECORD_BYTES) * RECORD_OVERHEAD);
+        let parts = if many.is_empty() { &few[..count] } else { &many[..] };
+        let mut records = spares::buffer(len + len.div_ceil(RECORD_BYTES) * RECORD_OVERHEAD);
         self.are_keys_exhausted |=
-            !self.session.encrypt(&parts, is_closing && len < SEND_BYTES_MAX, &mut records);
+            !self.session.encrypt(parts, is_closing && len < SEND_BYTES_MAX, &mut records);
         self.sending = len;
         while let Some(part) = self.plain.front_mut() {
             if part.len() > len {
@@ -78,7 +86,7 @@ impl TlsLayer {
             len -= part.len();
             self.plain.pop_front();
         }
-        (!records.is_empty()).then(|| records.into())
+        (!records.is_empty()).then(|| spares::freeze(records))
     }
 }
 

@@ -25,6 +25,7 @@ use super::dontcache::DontCacheSupport;
 use super::{Fd, TEMPORARY, TRANSFER_MAX, checked, direct_io};
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, OpNo, SECTOR};
 use crate::reactor::lifecycle::StartError;
+use crate::spares;
 
 /// The journal's directory and the features of its file system, which are probed at startup.
 pub(in crate::reactor::uring) struct JournalDir {
@@ -154,7 +155,10 @@ impl JournalWrite {
             // After a failed flush the state of the bytes is unknown, whatever the reason, so it is
             // reported as an error.
             Err(DiskError::NoSpace) if !flushing => DiskEvent::Unwritten { op, parts },
-            result => DiskEvent::Written { op, result },
+            result => {
+                spares::keep_list(parts);
+                DiskEvent::Written { op, result }
+            }
         };
         (event, fd)
     }

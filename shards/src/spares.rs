@@ -1,0 +1,163 @@
+//! Memory that a thread keeps for its next record, so that a record in the steady state allocates nothing.
+//!
+//! Buffers and lists travel between a driver and its state machine in public types that have no way back. So they return
+//! here, as they would to an allocator, and nothing that a state machine does depends on what is kept. A thread keeps at
+//! most 256 KiB of buffers and 128 KiB of lists.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+
+const BUFFER_BYTES_MIN: usize = 64;
+/// A larger buffer is not kept, since filling it costs far more than allocating it.
+const BUFFER_BYTES_MAX: usize = 16 * 1024;
+/// The sizes of buffers double in this many steps, so a buffer that stays in use wastes at most a fifth.
+const STEPS: usize = 4;
+const SIZES: usize = (BUFFER_BYTES_MAX / BUFFER_BYTES_MIN).ilog2() as usize * STEPS + 1;
+const KEPT_BYTES_MAX: usize = 256 * 1024;
+
+const LISTS_MAX: usize = 64;
+const LIST_PARTS_MAX: usize = 64;
+
+struct Spares {
+    /// By size, the oldest first. Each is the unused end of a buffer, which becomes whole once its bytes are dropped.
+    buffers: [VecDeque<BytesMut>; SIZES],
+    kept_bytes: usize,
+    lists: Vec<Vec<Bytes>>,
+}
+
+impl Spares {
+    const fn new() -> Self {
+        Self { buffers: [const { VecDeque::new() }; SIZES], kept_bytes: 0, lists: Vec::new() }
+    }
+}
+
+thread_local! {
+    static SPARES: RefCell<Spares> = const { RefCell::new(Spares::new()) };
+}
+
+/// Returns the index and the size of the smallest kept buffers that hold `len` bytes.
+fn size_for(len: usize) -> Option<(usize, usize)> {
+    match len {
+        0 => None,
+        1..=BUFFER_BYTES_MIN => Some((0, BUFFER_BYTES_MIN)),
+        _ if len > BUFFER_BYTES_MAX => None,
+        _ => {
+            let doublings = ((len - 1) / BUFFER_BYTES_MIN).ilog2() as usize;
+            let below = BUFFER_BYTES_MIN << doublings;
+            let steps = (len - below).div_ceil(below / STEPS);
+            Some((doublings * STEPS + steps, below + steps * (below / STEPS)))
+        }
+    }
+}
+
+/// Returns an empty buffer with room for `len` bytes. [`freeze`] lets it be used again.
+pub fn buffer(len: usize) -> BytesMut {
+    let Some((index, size)) = size_for(len) else { return BytesMut::with_capacity(len) };
+    let free = SPARES.with_borrow_mut(|spares| {
+        let kept = &mut spares.buffers[index];
+        if !kept.front_mut()?.try_reclaim(size) {
+            kept.rotate_left(1);
+            return None;
+        }
+        spares.kept_bytes -= size;
+        kept.pop_front()
+    });
+    free.unwrap_or_else(|| BytesMut::with_capacity(size))
+}
+
+/// Returns the bytes of a buffer from [`buffer`]. Once they are dropped, on any thread, this thread may fill it again.
+pub fn freeze(mut buffer: BytesMut) -> Bytes {
+    let capacity = buffer.capacity();
+    let Some((index, size)) = size_for(capacity).filter(|(_, size)| *size == capacity) else {
+        return buffer.freeze();
+    };
+    let bytes = buffer.split().freeze();
+    SPARES.with_borrow_mut(|spares| {
+        if spares.kept_bytes + size <= KEPT_BYTES_MAX {
+            spares.kept_bytes += size;
+            spares.buffers[index].push_back(buffer);
+        }
+    });
+    bytes
+}
+
+/// Like [`Bytes::copy_from_slice`].
+pub fn copy(bytes: &[u8]) -> Bytes {
+    let mut buffer = buffer(bytes.len());
+    buffer.extend_from_slice(bytes);
+    freeze(buffer)
+}
+
+/// Returns an empty list for the parts of a send or a write.
+pub fn list() -> Vec<Bytes> {
+    SPARES.with_borrow_mut(|spares| spares.lists.pop()).unwrap_or_default()
+}
+
+/// Like `vec![part]`.
+pub fn list_of(part: Bytes) -> Vec<Bytes> {
+    let mut list = list();
+    list.push(part);
+    list
+}
+
+/// Drops the parts, and keeps their list for [`list`].
+pub fn keep_list(mut list: Vec<Bytes>) {
+    list.clear();
+    SPARES.with_borrow_mut(|spares| {
+        if spares.lists.len() < LISTS_MAX && (1..=LIST_PARTS_MAX).contains(&list.capacity()) {
+            spares.lists.push(list);
+        }
+    });
+}
+
+/// Lets go of all buffers. A driver calls this regularly, since buffers that stay in use or have a size that is no longer
+/// needed would take the room of others, and since a free one still holds an old request.
+pub fn release_buffers() {
+    SPARES.with_borrow_mut(|spares| {
+        spares.buffers.iter_mut().for_each(|kept| *kept = VecDeque::new());
+        spares.kept_bytes = 0;
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_length_has_one_size_that_wastes_little() {
+        let mut sizes = Vec::new();
+        for len in 1..=BUFFER_BYTES_MAX {
+            let (index, size) = size_for(len).unwrap();
+            assert!(len <= size && size <= BUFFER_BYTES_MIN.max(len + len / STEPS), "{len}");
+            sizes.extend((index == sizes.len()).then_some(size));
+            assert_eq!(sizes[index], size);
+        }
+        assert_eq!((sizes.len(), size_for(BUFFER_BYTES_MAX + 1)), (SIZES, None));
+    }
+
+    #[test]
+    fn a_buffer_is_filled_again_only_when_all_its_bytes_are_dropped() {
+        let held = copy(&[1; 1000]).slice(10..20);
+        let burst = || {
+            assert!(
+                [2, 3, 4].map(|byte| (byte, copy(&[byte; 1000]))).iter().all(|(byte, it)| it[10] == *byte)
+            )
+        };
+        (0..10).for_each(|_| burst());
+        assert_eq!(held, [1; 10][..]);
+        drop(held);
+        assert_eq!(allocation_counter::measure(|| (0..10).for_each(|_| burst())).count_total, 0);
+    }
+
+    #[test]
+    fn what_is_kept_is_bounded() {
+        let left = allocation_counter::measure(|| {
+            drop(Vec::from_iter((0..5000).map(|len| copy(&vec![0; len]))));
+            (0..1000).for_each(|parts| keep_list(Vec::with_capacity(parts)));
+        });
+        assert!((KEPT_BYTES_MAX..2 * KEPT_BYTES_MAX).contains(&(left.bytes_current as usize)), "{left:?}");
+        assert!(allocation_counter::measure(release_buffers).bytes_current <= -(KEPT_BYTES_MAX as i64));
+    }
+}
