@@ -137,7 +137,12 @@ fn frame_len(announced: i32, max: u32) -> Result<usize, FrameError> {
 
 /// Copies the small, complete frames at the front of `input` into one shared buffer. Calls `each` with every frame's
 /// slice of that buffer, and returns the rest of `input`. Does nothing if there are fewer than two such frames.
-fn split_small_frames<'a>(input: &'a [u8], frame_bytes_max: u32, each: &mut impl FnMut(Bytes)) -> &'a [u8] {
+fn split_small_frames<'a>(
+    input: &'a [u8],
+    frame_bytes_max: u32,
+    own: &impl Fn(&[u8]) -> Bytes,
+    each: &mut impl FnMut(Bytes),
+) -> &'a [u8] {
     let small = SMALL_FRAME_BYTES.min(frame_bytes_max as usize);
     let frame_end = |start: usize| {
         let prefix = input.get(start..start + PREFIX)?;
@@ -150,7 +155,7 @@ fn split_small_frames<'a>(input: &'a [u8], frame_bytes_max: u32, each: &mut impl
     while let Some(next) = frame_end(end) {
         end = next;
     }
-    let run = spares::copy(&input[..end]);
+    let run = own(&input[..end]);
     let mut start = 0;
     while start < end {
         let frame_end = frame_end(start).expect("found above");
@@ -192,12 +197,28 @@ impl FrameAssembler {
     ///
     /// Fails at the first length field that is negative or above the limit. The frames
     /// before it have already gone to `each`. Every later call fails with the same error.
-    pub fn feed(&mut self, mut input: &[u8], mut each: impl FnMut(Bytes)) -> Result<(), FrameError> {
+    pub fn feed(&mut self, input: &[u8], each: impl FnMut(Bytes)) -> Result<(), FrameError> {
+        self.split(input, spares::copy, each)
+    }
+
+    /// Like [`Self::feed`], but a frame that lies wholly in `input` is a slice of it.
+    #[cfg(feature = "uring")]
+    pub(crate) fn feed_shared(&mut self, input: &Bytes, each: impl FnMut(Bytes)) -> Result<(), FrameError> {
+        self.split(input, |part| input.slice_ref(part), each)
+    }
+
+    /// `own` turns a part of `input` into bytes that outlive the call.
+    fn split(
+        &mut self,
+        mut input: &[u8],
+        own: impl Fn(&[u8]) -> Bytes,
+        mut each: impl FnMut(Bytes),
+    ) -> Result<(), FrameError> {
         loop {
             match &mut self.state {
                 AssemblerState::Prefix { bytes, len } => {
                     if *len == 0 {
-                        let rest = split_small_frames(input, self.frame_bytes_max, &mut each);
+                        let rest = split_small_frames(input, self.frame_bytes_max, &own, &mut each);
                         if rest.len() < input.len() {
                             input = rest;
                             continue;
@@ -216,7 +237,7 @@ impl FrameAssembler {
                         let (frame, rest) = input.split_at(body_len);
                         self.state = BETWEEN_FRAMES;
                         input = rest;
-                        each(spares::copy(frame));
+                        each(own(frame));
                     } else {
                         let (bytes, spare_bytes) = (Vec::new(), self.spare_bytes);
                         self.state =
@@ -234,7 +255,7 @@ impl FrameAssembler {
                 AssemblerState::Taken => panic!("a frame assembler is not fed while its body is out"),
                 AssemblerState::Raw => {
                     if !input.is_empty() {
-                        each(spares::copy(input));
+                        each(own(input));
                     }
                     return Ok(());
                 }
@@ -332,6 +353,20 @@ mod tests {
         let out = feed(&mut a, &framed(&[b"one", b"", b"three"])).unwrap();
         assert_eq!(out, [&b"one"[..], b"", b"three"]);
         assert_eq!(a.missing(), 0);
+    }
+
+    #[test]
+    #[cfg(feature = "uring")]
+    fn whole_frames_of_shared_bytes_are_not_copied() {
+        let frames: [&[u8]; 4] = [b"one", b"two", &[3; 2000], b"four"];
+        let (mut a, input, mut out) = (FrameAssembler::new(2000), Bytes::from(framed(&frames)), Vec::new());
+        for part in [input.slice(..input.len() - 1), input.slice(input.len() - 1..)] {
+            a.feed_shared(&part, |frame| out.push(frame)).unwrap();
+        }
+        assert_eq!(out, frames);
+        let is_shared =
+            Vec::from_iter(out.iter().map(|frame| input.as_ptr_range().contains(&frame.as_ptr())));
+        assert_eq!(is_shared, [true, true, true, false]);
     }
 
     #[test]

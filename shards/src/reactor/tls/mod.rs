@@ -87,6 +87,12 @@ pub(super) trait TlsSession: Send + Sync {
     /// Processes received bytes and passes their plaintext to `each`. Returns whether the other end has closed.
     fn decrypt(&mut self, records: &[u8], each: &mut dyn FnMut(&[u8])) -> Result<bool, String>;
 
+    /// Like [`Self::decrypt`], but replaces the `records` with their plaintext. Returns `None`, and leaves them as they
+    /// are, if the session cannot do that now.
+    fn decrypt_within(&mut self, _records: &mut BytesMut) -> Option<Result<bool, String>> {
+        None
+    }
+
     /// Takes out the start of a record whose end has not arrived, for [`Self::decrypt_in_place`]. Returns `None` if the
     /// session cannot decrypt in place.
     fn take_partial_record(&mut self) -> Option<Vec<u8>> {

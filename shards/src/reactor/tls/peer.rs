@@ -149,6 +149,15 @@ impl TlsSession for PeerSession {
         Ok(has_ended)
     }
 
+    fn decrypt_within(&mut self, records: &mut BytesMut) -> Option<Result<bool, String>> {
+        let layer = self.records.as_mut().filter(|_| self.partial.is_empty())?;
+        Some(layer.open(records).map_err(explain).map(|(plain_len, rest)| {
+            self.partial.extend_from_slice(&records[rest..]);
+            records.truncate(plain_len);
+            layer.has_received_close()
+        }))
+    }
+
     fn take_partial_record(&mut self) -> Option<Vec<u8>> {
         Some(std::mem::take(&mut self.partial))
     }
@@ -240,11 +249,14 @@ mod tests {
         Ok(plain)
     }
 
-    /// Takes the records in pieces of `step` bytes, in turns by copy and in place.
+    /// Takes the records in pieces of `step` bytes, in turns by copy, in place, and within their own buffer.
     fn receive(ours: &mut PeerSession, records: &[u8], step: usize) -> Result<Vec<u8>, String> {
         let mut plain = Vec::new();
         for (turn, piece) in records.chunks(step).enumerate() {
-            if turn % 2 == 1 {
+            let mut own = BytesMut::from(piece);
+            if turn % 3 == 0 && ours.decrypt_within(&mut own).transpose()?.is_some() {
+                plain.extend_from_slice(&own);
+            } else if turn % 2 == 1 {
                 ours.decrypt(piece, &mut |part| plain.extend_from_slice(part))?;
             } else {
                 let from = plain.len();

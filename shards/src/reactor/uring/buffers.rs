@@ -1,8 +1,8 @@
 //! Memory that the kernel writes into: aligned buffers for direct I/O, and the ring of buffers that all receives share.
 //!
 //! The memory belongs to one shard core and is allocated on its thread. A few dozen receive buffers serve any number of
-//! connections, because none is held for long. When a completion is reaped, its bytes are copied out and the buffer
-//! goes straight back to the kernel.
+//! connections, because none is held for long. When a completion is reaped, a client's bytes are copied out and the buffer
+//! goes straight back to the kernel. A peer's frames stay where they are, and another buffer takes that one's place.
 
 #![expect(unsafe_code, reason = "driver: memory shared with the kernel")]
 
@@ -11,10 +11,12 @@ use std::io;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use bytes::BytesMut;
 use io_uring::types::BufRingEntry;
 
 use super::ring::Ring;
 use crate::log::disk::SECTOR;
+use crate::spares;
 
 /// Zeroed memory at an address that is a multiple of [`SECTOR`].
 #[derive(Debug)]
@@ -72,7 +74,8 @@ impl AsRef<[u8]> for AlignedBuf {
 /// Buffers that the kernel picks from when bytes arrive on any connection.
 pub(super) struct RecvBuffers {
     entries: AlignedBuf,
-    data: AlignedBuf,
+    /// By id. A buffer is empty while the kernel has its room.
+    data: Vec<BytesMut>,
     count: u16,
     bytes_each: usize,
     tail: u16,
@@ -87,7 +90,7 @@ impl RecvBuffers {
     pub fn register(ring: &mut Ring, count: u16, bytes_each: usize) -> io::Result<Self> {
         assert!(count.is_power_of_two() && count <= 1 << 15, "the kernel takes a power of two up to 32768");
         let entries = AlignedBuf::zeroed(usize::from(count) * size_of::<BufRingEntry>());
-        let data = AlignedBuf::zeroed(usize::from(count) * bytes_each);
+        let data = (0..count).map(|_| spares::buffer(bytes_each)).collect();
         let mut buffers = Self { entries, data, count, bytes_each, tail: 0 };
         // SAFETY: the entries live until they are unregistered, or forever when operations never ended: the driver
         // is leaked then.
@@ -98,11 +101,17 @@ impl RecvBuffers {
         Ok(buffers)
     }
 
-    /// Returns the `len` bytes that were received into buffer `id`.
-    pub fn bytes(&self, id: u16, len: usize) -> &[u8] {
-        assert!(id < self.count && len <= self.bytes_each, "the kernel fills the buffers that it was given");
-        let start = usize::from(id) * self.bytes_each;
-        &self.data.as_slice()[start..start + len]
+    /// Returns buffer `id`, for which a completion has reported `len` bytes. The caller may exchange it for an empty one
+    /// of the same size, and then calls [`Self::give_back`].
+    pub fn received(&mut self, id: u16, len: usize) -> &mut BytesMut {
+        let buffer = &mut self.data[usize::from(id)];
+        assert!(
+            buffer.is_empty() && len <= self.bytes_each,
+            "the kernel fills the buffers that it was given"
+        );
+        // SAFETY: the kernel has written `len` bytes at the start, within the capacity, and is done with the buffer.
+        unsafe { buffer.set_len(len) };
+        buffer
     }
 
     /// Lets the kernel use buffer `id` again.
@@ -113,9 +122,10 @@ impl RecvBuffers {
         // SAFETY: the index lies inside the ring, whose memory is ours; the kernel reads an entry only after the
         // tail has passed it.
         let entry = unsafe { &mut *base.add(index) };
-        // SAFETY: the offset lies inside `data`.
-        let start = unsafe { self.data.as_ptr().add(usize::from(id) * self.bytes_each) };
-        entry.set_addr(start as u64);
+        let buffer = &mut self.data[usize::from(id)];
+        buffer.clear();
+        assert!(buffer.capacity() >= self.bytes_each, "a buffer has the room that the kernel is told of");
+        entry.set_addr(buffer.spare_capacity_mut().as_mut_ptr() as u64);
         entry.set_len(u32::try_from(self.bytes_each).expect("a receive buffer is far below 4 GiB"));
         entry.set_bid(id);
         self.tail = self.tail.wrapping_add(1);

@@ -15,7 +15,7 @@
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, AsRawFd, OwnedFd};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::pipes::PipedWindows;
 use super::receive_budget::ReceiveBudget;
@@ -242,6 +242,29 @@ impl SocketConn {
         };
         self.tls = Some(tls);
         if has_ended? { fed.and(Err(RecvFailure::Ended)) } else { fed }
+    }
+
+    /// Like [`Self::ingest`], for a peer. Whole records are decrypted within `buffer`, and whole frames are slices of it.
+    pub fn ingest_buffer(
+        &mut self,
+        mut buffer: BytesMut,
+        receive_budget: &mut ReceiveBudget,
+        events: &mut Vec<SocketEvent>,
+    ) -> Result<(), RecvFailure> {
+        assert_eq!(self.remote_kind, RemoteKind::Peer, "a client's frame would count against the budget");
+        let has_ended = match &mut self.tls {
+            _ if self.closing.is_some() || self.opening.is_some() => None,
+            Some(tls) => tls.session.decrypt_within(&mut buffer).transpose()?,
+            None => Some(false),
+        };
+        let bytes = spares::freeze(buffer);
+        let Some(has_ended) = has_ended else { return self.ingest(&bytes, receive_budget, events) };
+        let fed = self.frames.feed_shared(&bytes, |frame| {
+            self.expects_large_frames = frame.len() >= BULK_FRAME_BYTES;
+            events.push(RemoteKind::Peer.frame(self.id, frame));
+        });
+        fed.map_err(RecvFailure::Frame)?;
+        if has_ended { Err(RecvFailure::Ended) } else { Ok(()) }
     }
 
     pub fn ingest_plaintext(

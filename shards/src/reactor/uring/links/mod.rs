@@ -42,6 +42,7 @@ use crate::reactor::handover::AuthenticatedPeerConn;
 use crate::reactor::permits::{DescriptorPermit, DescriptorPermits};
 use crate::reactor::tls::{Tls, TlsSession};
 use crate::shard::{ClientInput, PeerInput};
+use crate::spares;
 use crate::stream;
 use crate::time::{Instant, LogLimit, TimerTable};
 use handshakes::TlsHandshakes;
@@ -466,7 +467,18 @@ impl ConnTable {
         }
         if let Some(id) = c.buffer() {
             let buffers = self.buffers.as_mut().expect("a buffer comes from the ring of buffers");
-            fed = conn.ingest(buffers.bytes(id, received_bytes), &mut self.receive_budget, &mut self.events);
+            let received = buffers.received(id, received_bytes);
+            fed = if conn.remote_kind == RemoteKind::Peer {
+                let next = spares::buffer(self.config.recv_buffer_bytes as usize);
+                conn.ingest_buffer(
+                    std::mem::replace(received, next),
+                    &mut self.receive_budget,
+                    &mut self.events,
+                )
+            } else {
+                // A session may keep a small request for long, and that would hold the whole buffer.
+                conn.ingest(received, &mut self.receive_budget, &mut self.events)
+            };
             buffers.give_back(id);
         }
         if !c.more() {

@@ -8,5 +8,7 @@ mod files;
 mod links;
 mod mail;
 mod peers;
+#[cfg(feature = "tls")]
+mod record;
 mod refusals;
 mod segments;

@@ -14,7 +14,7 @@ use crate::reactor::handover::{AuthenticatedPeerConn, ToDriver};
 use crate::reactor::uring::{KernelUse, LinkConfig};
 use crate::stream::FRAME_BYTES_MAX;
 
-fn adopted(socket: impl Into<OwnedFd>, dialed: bool) -> AuthenticatedPeerConn {
+pub(super) fn adopted(socket: impl Into<OwnedFd>, dialed: bool) -> AuthenticatedPeerConn {
     AuthenticatedPeerConn {
         socket: socket.into(),
         node: NodeId(7),
@@ -25,7 +25,7 @@ fn adopted(socket: impl Into<OwnedFd>, dialed: bool) -> AuthenticatedPeerConn {
 }
 
 /// Returns both ends of a connection over loopback.
-fn pair() -> (TcpStream, TcpStream) {
+pub(super) fn pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let dialed = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let (accepted, _) = listener.accept().unwrap();
