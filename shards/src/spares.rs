@@ -3,6 +3,8 @@
 //! Buffers and lists travel between a driver and its state machine in public types that have no way back. So they return
 //! here, as they would to an allocator, and nothing that a state machine does depends on what is kept. A thread keeps at
 //! most 256 KiB of buffers and 128 KiB of lists.
+//!
+//! It also keeps the journal's next block, whose pages a driver has had touched on another thread.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -25,11 +27,25 @@ struct Spares {
     buffers: [VecDeque<BytesMut>; SIZES],
     kept_bytes: usize,
     lists: Vec<Vec<Bytes>>,
+    block: NextBlock,
+}
+
+enum NextBlock {
+    None,
+    /// A block of this size will be needed.
+    Wanted(usize),
+    Coming,
+    Ready(BytesMut),
 }
 
 impl Spares {
     const fn new() -> Self {
-        Self { buffers: [const { VecDeque::new() }; SIZES], kept_bytes: 0, lists: Vec::new() }
+        Self {
+            buffers: [const { VecDeque::new() }; SIZES],
+            kept_bytes: 0,
+            lists: Vec::new(),
+            block: NextBlock::None,
+        }
     }
 }
 
@@ -119,6 +135,40 @@ pub fn release_buffers() {
         spares.buffers.iter_mut().for_each(|kept| *kept = VecDeque::new());
         spares.kept_bytes = 0;
     });
+}
+
+/// Announces a call of [`block`]. All of a thread's calls are for the same size.
+pub fn want_block(bytes: usize) {
+    SPARES.with_borrow_mut(|spares| {
+        if matches!(spares.block, NextBlock::None) {
+            spares.block = NextBlock::Wanted(bytes);
+        }
+    });
+}
+
+/// Returns the size of a block that the driver should pass to [`keep_block`] once its pages are touched.
+pub fn poll_wanted_block() -> Option<usize> {
+    SPARES.with_borrow_mut(|spares| {
+        let NextBlock::Wanted(bytes) = spares.block else { return None };
+        spares.block = NextBlock::Coming;
+        Some(bytes)
+    })
+}
+
+/// Keeps an empty block for [`block`].
+pub fn keep_block(block: BytesMut) {
+    SPARES.with_borrow_mut(|spares| spares.block = NextBlock::Ready(block));
+}
+
+/// Returns the block that was wanted, if it has come.
+pub fn block() -> Option<BytesMut> {
+    SPARES.with_borrow_mut(|spares| match std::mem::replace(&mut spares.block, NextBlock::None) {
+        NextBlock::Ready(block) => Some(block),
+        other => {
+            spares.block = other;
+            None
+        }
+    })
 }
 
 #[cfg(test)]

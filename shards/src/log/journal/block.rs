@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use bytes::{BufMut, BytesMut};
 
 use crate::log::disk::SECTOR;
+use crate::spares;
 
 /// Size of a block in bytes. Only a batch that needs more gets a larger block.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
@@ -38,6 +39,8 @@ pub(super) struct BlockPool {
     /// Blocks that wait for reuse, oldest first. A block is reusable once all slices of it have been dropped. Each
     /// entry is a zero-length slice that only keeps the allocation alive.
     used: VecDeque<BytesMut>,
+    /// Whether the pool has looked for a block to follow `current`.
+    has_looked_ahead: bool,
 }
 
 impl BlockPool {
@@ -48,6 +51,12 @@ impl BlockPool {
         let rest = self.current.capacity();
         if rest < len_min || rest < len_max.min(BLOCK_REST_MIN) {
             self.change(len_min.max(BLOCK_BYTES));
+        }
+        // A journal that hardly writes never gets this far, and so takes no further memory.
+        let is_half_full = self.current.capacity() <= BLOCK_BYTES / 2;
+        if is_half_full && !std::mem::replace(&mut self.has_looked_ahead, true) && self.find_free().is_none()
+        {
+            spares::want_block(BLOCK_BYTES + SECTOR);
         }
         let room = self.current.capacity() / SECTOR * SECTOR;
         assert!(room >= len_min, "a block has the room that was asked of it");
@@ -70,7 +79,7 @@ impl BlockPool {
             self.used.pop_front();
         }
         let mut next = match bytes {
-            BLOCK_BYTES => self.take_free(),
+            BLOCK_BYTES => spares::block().or_else(|| self.take_free()),
             _ => None,
         };
         // Blocks become free oldest first.
@@ -85,13 +94,18 @@ impl BlockPool {
         drop(next.split());
         self.current = std::mem::take(next);
         self.current_bytes = bytes;
+        self.has_looked_ahead = false;
     }
 
     /// Takes a block from the reuse pool, if it finds one whose bytes are no longer in use.
     fn take_free(&mut self) -> Option<BytesMut> {
-        let asked = self.used.len().min(POOL_PROBES_MAX);
-        let free = (0..asked).find(|&i| self.used[i].try_reclaim(BLOCK_BYTES + SECTOR))?;
+        let free = self.find_free()?;
         self.used.remove(free)
+    }
+
+    fn find_free(&mut self) -> Option<usize> {
+        let asked = self.used.len().min(POOL_PROBES_MAX);
+        (0..asked).find(|&i| self.used[i].try_reclaim(BLOCK_BYTES + SECTOR))
     }
 }
 
@@ -132,6 +146,28 @@ mod tests {
             addresses.insert(b.split().freeze().as_ptr() as usize);
         }
         assert!(addresses.len() <= 4, "{}", addresses.len());
+    }
+
+    #[test]
+    fn a_block_is_wanted_ahead_only_by_a_pool_that_is_about_to_grow() {
+        const SECTORS: usize = BLOCK_BYTES / SECTOR;
+        let (mut blocks, mut held, mut given) = (BlockPool::default(), VecDeque::new(), Vec::new());
+        for written in 0..20 * SECTORS {
+            blocks.begin(SECTOR, SECTOR);
+            blocks.current().put_bytes(1, SECTOR);
+            let chunk = blocks.current().split().freeze();
+            let is_given = given.iter().any(|it: &std::ops::Range<*const u8>| it.contains(&chunk.as_ptr()));
+            assert!(is_given || !(SECTORS + 1..4 * SECTORS).contains(&written), "{written}");
+            held.push_back(chunk);
+            held.drain(..held.len().saturating_sub(4 * SECTORS));
+            if let Some(bytes) = spares::poll_wanted_block() {
+                assert!((SECTORS / 2..6 * SECTORS).contains(&written), "{written}");
+                let block = BytesMut::with_capacity(bytes);
+                given.push(block.as_ptr()..block.as_ptr().wrapping_add(bytes));
+                spares::keep_block(block);
+            }
+        }
+        assert!(blocks.used.len() <= 5, "{}", blocks.used.len());
     }
 
     #[test]

@@ -242,6 +242,7 @@ impl<M: Machine> ShardDriver<M> {
                 break;
             }
         }
+        self.files.touch_wanted_block(&mut self.ring);
         self.files.dispatch(&mut self.ring);
         self.listeners.arm(&mut self.ring, now);
         self.mail_router.flush(&mut self.ring);

@@ -20,6 +20,7 @@ mod descriptors;
 mod dir_job;
 mod dontcache;
 mod file_job;
+mod fresh_block;
 mod gather;
 mod journal;
 mod paced;
@@ -37,7 +38,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use hdrhistogram::Histogram;
 use rustix::fs::{Mode, OFlags};
 
@@ -47,11 +48,13 @@ use crate::ids::{Map, PartitionId, ShardId};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, PUT_PARTS_MAX};
 use crate::reactor::mailbox::Doorbell;
 use crate::refusals::Feature;
+use crate::spares;
 use crate::time::Instant;
 pub(super) use descriptors::DescriptorBudget;
 use descriptors::{DescriptorRetry, is_out_of_descriptors};
 use dir_job::{DirJob, DirJobStep, DirTask, RemovalTarget};
 use file_job::{FileAction, FileJob};
+use fresh_block::FreshBlock;
 use gather::VectoredWrite;
 pub(super) use journal::JournalDir;
 use journal::{JournalWrite, check_parts};
@@ -108,6 +111,7 @@ enum FileOp {
     FlushToEvict(partitions::FileFlush),
     /// Closes the last descriptor of a file. If the file was removed, this frees its blocks, which takes a long time.
     Close(i32),
+    TouchBlock(Box<FreshBlock>),
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -393,6 +397,13 @@ impl ShardFiles {
         }
     }
 
+    /// Has the pages of the journal's next block touched, if it will need one.
+    pub fn touch_wanted_block(&mut self, ring: &mut Ring) {
+        if let Some(bytes) = spares::poll_wanted_block() {
+            self.submit(ring, FileOp::TouchBlock(Box::new(FreshBlock(BytesMut::with_capacity(bytes)))));
+        }
+    }
+
     fn on_dir(&mut self, ring: &mut Ring, job: DirJob) {
         self.submit(ring, FileOp::Dir(Box::new(job)));
     }
@@ -468,7 +479,9 @@ impl ShardFiles {
                 }
             },
             FileOp::FlushToEvict(_) => Some(checked(result).map(drop)),
-            FileOp::FlushParent | FileOp::WriteBack(_) | FileOp::Close(_) => Some(Ok(())),
+            FileOp::FlushParent | FileOp::WriteBack(_) | FileOp::Close(_) | FileOp::TouchBlock(_) => {
+                Some(Ok(()))
+            }
         };
         // An unfinished new file has a temporary name, so the next start
         // removes it. All other unfinished work is left as after a crash.
@@ -526,6 +539,7 @@ impl ShardFiles {
                 self.flush_to_close(ring, 0);
             }
             FileOp::Close(_) => {}
+            FileOp::TouchBlock(block) => spares::keep_block(block.0),
         }
     }
 
@@ -782,7 +796,7 @@ impl FileOp {
     fn pool(&self) -> FileThreadPool {
         match self {
             _ if self.is_slow() => FileThreadPool::Background,
-            Self::FlushParent | Self::Close(_) => FileThreadPool::Background,
+            Self::FlushParent | Self::Close(_) | Self::TouchBlock(_) => FileThreadPool::Background,
             Self::Read { .. } | Self::File(_) => FileThreadPool::Reads,
             Self::Dir(job) if job.lists() => FileThreadPool::Reads,
             _ => FileThreadPool::Journal,
@@ -826,6 +840,7 @@ impl FileOp {
             }
             Self::FlushToEvict(flush) => FileCall::Fsync(flush.fd.as_raw_fd()),
             Self::Close(fd) => FileCall::Close(*fd),
+            Self::TouchBlock(block) => block.call(),
         }
     }
 }
