@@ -15,8 +15,9 @@ use highwater_shards::front::{CloseReason, Cx};
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::TransactionClaim;
+use smallvec::SmallVec;
 
-use super::api::{ApiKey, PRODUCE_VERSION_MIN, begin_response};
+use super::api::{ApiKey, PRODUCE_VERSION_MIN};
 use super::calls::Calls;
 use super::errors::ErrorCode;
 use super::leaders::{LeaderHints, MetadataWait, RefusedPartition};
@@ -27,7 +28,7 @@ use super::route::{TopicKey, read_topic, route, topic_size_min};
 use super::security::{Operation, Resource};
 use super::services;
 use super::transactions::for_version;
-use super::wire::{DecodeError, Reader, Wire as _};
+use super::wire::{DecodeError, Reader, Wire as _, Writer};
 use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::queues::is_ledger;
 use highwater_metadata::slots::is_internal;
@@ -41,8 +42,8 @@ pub(super) struct PendingProduce {
     is_acks_zero: bool,
     /// The request's topics in order, as `(topic, partition count)`. The counts split the flat list in the next field
     /// into topics.
-    topics: Vec<(TopicKey, usize)>,
-    partitions: Vec<PartitionProduce>,
+    topics: SmallVec<[(TopicKey, usize); 1]>,
+    partitions: SmallVec<[PartitionProduce; 1]>,
     /// The idempotent batches of a large request by their keys, once a later request has looked for one.
     sorted_batches: OnceLock<Vec<SequencedBatch>>,
     /// Number of partitions whose shards have not replied yet.
@@ -156,8 +157,8 @@ impl PendingProduce {
         let mut request = Self {
             header,
             is_acks_zero: params.acks == Acks::None && params.refusal != Some(ErrorCode::UnsupportedVersion),
-            topics: Vec::with_capacity(topic_count),
-            partitions: Vec::new(),
+            topics: SmallVec::with_capacity(topic_count),
+            partitions: SmallVec::new(),
             sorted_batches: OnceLock::new(),
             waiting: 0,
             throttle: Duration::ZERO,
@@ -322,7 +323,9 @@ impl PendingProduce {
         let RequestContext { v, correlation, .. } = self.header;
         // A partition takes at most 41 bytes without its error message.
         let names: usize = self.topics.iter().map(|(key, _)| key.len_max() + 6).sum();
-        let mut w = begin_response(ApiKey::Produce, v, correlation, 16 + names + 48 * self.partitions.len());
+        let mut w = Writer::spare_frame(21 + names + 48 * self.partitions.len());
+        w.i32(correlation);
+        w.no_tags(v);
         let mut partitions = self.partitions.iter();
         w.long_len(Some(self.topics.len()), v);
         for (key, count) in &self.topics {
@@ -377,7 +380,7 @@ impl PendingProduce {
             w.i32(i32::try_from(millis).expect("a second at most").max(self.header.throttle_ms));
         }
         hints.end_response(&mut w, v);
-        w.finish_frame(0)
+        w.finish_spare_frame()
     }
 }
 

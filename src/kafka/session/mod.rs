@@ -26,6 +26,7 @@ use highwater_shards::front::{ClientCertificate, CloseReason, Cx, Front, Throttl
 use highwater_shards::handoff::PackedSession;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
+use highwater_shards::spares;
 use highwater_shards::stats::{FrontStats, LoginStats};
 use highwater_shards::time::Instant;
 
@@ -476,7 +477,7 @@ impl Kafka {
                     self.stats.pauses += 1;
                 }
                 match produce.finish(self, cx.view, cx.now) {
-                    Ok(Some(answer)) => cx.send(vec![answer]),
+                    Ok(Some(answer)) => cx.send(spares::list_of(answer)),
                     Ok(None) => {}
                     Err(reason) => return session.close(cx, reason),
                 }

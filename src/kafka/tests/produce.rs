@@ -282,7 +282,7 @@ fn waiting_requests_of_many_bytes_count_as_a_full_connection() {
 }
 
 #[test]
-fn a_small_produce_costs_a_handful_of_allocations() {
+fn a_small_produce_allocates_nothing() {
     let mut client = Client::new();
     let frame = request_frame(9, 1, "test", &request(9, -1, &[0])).slice(4..);
     let mut acts = Vec::with_capacity(4);
@@ -296,10 +296,12 @@ fn a_small_produce_costs_a_handful_of_allocations() {
             let mut cx =
                 Cx { now: Instant::ZERO, shard: ShardId(0), conn: ConnId(1), view: &view, acts: &mut acts };
             client.kafka.on_answer(&mut cx, &mut client.session, token, appended(0));
-            assert!(matches!(acts.pop(), Some(Act::Send { .. })));
+            let Some(Act::Send { parts }) = acts.pop() else { panic!("an answer") };
+            highwater_shards::spares::keep_list(parts);
         }
     });
-    assert!(cost.count_total <= 700, "{} allocations for 100 requests", cost.count_total);
+    // The first request makes what the others use again.
+    assert!(cost.count_total < 100, "{} allocations for 100 requests", cost.count_total);
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod fields;
 mod types;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use highwater_shards::spares;
 
 pub(crate) use fields::FieldReader;
 pub use types::{Nullable, Uuid, Wire};
@@ -327,10 +328,25 @@ impl Writer {
 
     /// Ends a frame that [`Self::frame`] began, and fills in its length. The length includes `beside` extra bytes that
     /// the caller sends from other buffers, such as the records of a Fetch response.
-    pub fn finish_frame(mut self, beside: usize) -> Bytes {
+    pub fn finish_frame(self, beside: usize) -> Bytes {
+        self.with_length(beside).freeze()
+    }
+
+    /// Like [`Self::frame`], in a buffer that [`Self::finish_spare_frame`] lets this thread use again.
+    pub(crate) fn spare_frame(capacity: usize) -> Self {
+        let mut writer = Self { out: spares::buffer(capacity + 4) };
+        writer.i32(0);
+        writer
+    }
+
+    pub(crate) fn finish_spare_frame(self) -> Bytes {
+        spares::freeze(self.with_length(0))
+    }
+
+    fn with_length(mut self, beside: usize) -> BytesMut {
         let len = i32::try_from(self.out.len() - 4 + beside).expect("an answer is bounded far below 2 GiB");
         self.out[..4].copy_from_slice(&len.to_be_bytes());
-        self.out.freeze()
+        self.out
     }
 
     /// Returns the number of bytes written, including the length prefix if there is one.
