@@ -124,11 +124,11 @@ impl Machine for Replica {
         while let Some(event) = self.journal.poll_event() {
             match event {
                 JournalEvent::Recovered(_) => self.is_recovered = true,
-                JournalEvent::Flushed { .. } if self.urgency == Urgency::Sync => {
-                    // The barrier is flushed ahead of the first record.
-                    if self.journal.stats().unflushed_bytes == 0 {
-                        self.on_stored();
-                    }
+                // The barrier is flushed ahead of the first record.
+                JournalEvent::Flushed { .. }
+                    if self.urgency == Urgency::Sync && self.journal.stats().unflushed_bytes == 0 =>
+                {
+                    self.on_stored();
                 }
                 JournalEvent::Fatal(reason) => panic!("{reason}"),
                 _ => {}
