@@ -14,7 +14,7 @@ pub(super) const TIMERS_MAX: usize = 8;
 const SLACK: Duration = Duration::from_micros(20);
 /// The longest timeout. So long after a ring was last busy, nothing wakes it in vain.
 const TIME_MAX: Duration = Duration::from_millis(100);
-/// A ring is busy once it is [`BUSY_WAITS`] ahead of one that waits this often.
+/// A ring is busy once it is [`BUSY_WAITS`] ahead of one that waits this often, and until a longer pause.
 const BUSY_GAP: Duration = Duration::from_millis(10);
 const BUSY_WAITS: u32 = 16;
 
@@ -39,7 +39,7 @@ pub(super) struct StandingTimers {
 impl StandingTimers {
     /// Decides for a wait that begins at `now`, and may last for `time`.
     pub fn for_wait(&mut self, now: Instant, time: Duration) -> WaitTimer {
-        let ahead = (self.paced_until - now).min(BUSY_GAP * 2 * BUSY_WAITS);
+        let ahead = (self.paced_until - now).min(BUSY_GAP * BUSY_WAITS);
         self.paced_until = now + ahead + BUSY_GAP;
         let time = time.min(TIME_MAX);
         if self.due.iter().flatten().any(|due| *due <= now + time + SLACK) {
@@ -82,6 +82,15 @@ mod tests {
         for wait in 0..1000 {
             assert_eq!(timers.for_wait(at(wait / 8 * 100), 1000 * MS), WaitTimer::Own);
         }
+    }
+
+    #[test]
+    fn a_ring_that_falls_idle_is_woken_in_vain_once() {
+        let mut timers = busy();
+        assert_eq!(timers.for_wait(at(100), Duration::MAX), WaitTimer::Start(0, TIME_MAX));
+        (0..1000).for_each(|_| assert_eq!(timers.for_wait(at(100), Duration::MAX), WaitTimer::Standing));
+        timers.on_completion(0, true);
+        assert_eq!(timers.for_wait(at(100) + TIME_MAX, Duration::MAX), WaitTimer::Own);
     }
 
     #[test]
