@@ -638,7 +638,11 @@ fn stalls(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
         out.sample(name, &[("shard", shard)], stats.stalls.page_faults);
     }
     let name = "highwater_journal_write_seconds";
-    out.family(name, MetricKind::Histogram, "How long a write to the journal took, without its flush.");
+    out.family(
+        name,
+        MetricKind::Histogram,
+        "How long a write to the journal took, without its flush. Of small flushed writes, one in 16 is timed.",
+    );
     for (shard, stats) in up {
         if let Some(recorded) = &stats.stalls.journal_writes {
             out.latencies(name, &[("shard", shard)], recorded, 1);
