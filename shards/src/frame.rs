@@ -14,8 +14,6 @@
 
 use bytes::Bytes;
 
-use crate::spares;
-
 /// Size of the length field that precedes each frame, in bytes.
 pub const PREFIX: usize = 4;
 
@@ -198,7 +196,13 @@ impl FrameAssembler {
     /// Fails at the first length field that is negative or above the limit. The frames
     /// before it have already gone to `each`. Every later call fails with the same error.
     pub fn feed(&mut self, input: &[u8], each: impl FnMut(Bytes)) -> Result<(), FrameError> {
-        self.split(input, spares::copy, each)
+        self.split(input, Bytes::copy_from_slice, each)
+    }
+
+    /// Like [`Self::feed`], with the buffers of [`crate::spares::copy`].
+    #[cfg(feature = "uring")]
+    pub(crate) fn feed_spares(&mut self, input: &[u8], each: impl FnMut(Bytes)) -> Result<(), FrameError> {
+        self.split(input, crate::spares::copy, each)
     }
 
     /// Like [`Self::feed`], but a frame that lies wholly in `input` is a slice of it.

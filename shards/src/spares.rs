@@ -2,7 +2,7 @@
 //!
 //! Buffers and lists travel between a driver and its state machine in public types that have no way back. So they return
 //! here, as they would to an allocator, and nothing that a state machine does depends on what is kept. A thread keeps at
-//! most 256 KiB of buffers and 128 KiB of lists.
+//! most 256 KiB of buffers and 128 KiB of lists between two turns.
 //!
 //! It also keeps the journal's next block, whose pages a driver has had touched on another thread.
 
@@ -19,6 +19,9 @@ const STEPS: usize = 4;
 const SIZES: usize = (BUFFER_BYTES_MAX / BUFFER_BYTES_MIN).ilog2() as usize * STEPS + 1;
 const KEPT_BYTES_MAX: usize = 256 * 1024;
 
+/// A request up to this size may be a login. The wiping allocator would zero it as it is freed.
+const WIPED_BYTES_MAX: usize = 2048;
+
 const LISTS_MAX: usize = 64;
 const LIST_PARTS_MAX: usize = 64;
 
@@ -26,6 +29,8 @@ struct Spares {
     /// By size, the oldest first. Each is the unused end of a buffer, which becomes whole once its bytes are dropped.
     buffers: [VecDeque<BytesMut>; SIZES],
     kept_bytes: usize,
+    /// The unused end of each copy that waits for [`wipe_copies`], and the length of that copy.
+    copies: Vec<(BytesMut, usize)>,
     lists: Vec<Vec<Bytes>>,
     block: NextBlock,
 }
@@ -43,8 +48,16 @@ impl Spares {
         Self {
             buffers: [const { VecDeque::new() }; SIZES],
             kept_bytes: 0,
+            copies: Vec::new(),
             lists: Vec::new(),
             block: NextBlock::None,
+        }
+    }
+
+    fn keep(&mut self, buffer: BytesMut, (index, size): (usize, usize)) {
+        if self.kept_bytes + size <= KEPT_BYTES_MAX {
+            self.kept_bytes += size;
+            self.buffers[index].push_back(buffer);
         }
     }
 }
@@ -86,24 +99,39 @@ pub fn buffer(len: usize) -> BytesMut {
 /// Returns the bytes of a buffer from [`buffer`]. Once they are dropped, on any thread, this thread may fill it again.
 pub fn freeze(mut buffer: BytesMut) -> Bytes {
     let capacity = buffer.capacity();
-    let Some((index, size)) = size_for(capacity).filter(|(_, size)| *size == capacity) else {
+    let Some(size) = size_for(capacity).filter(|(_, size)| *size == capacity) else {
         return buffer.freeze();
     };
     let bytes = buffer.split().freeze();
-    SPARES.with_borrow_mut(|spares| {
-        if spares.kept_bytes + size <= KEPT_BYTES_MAX {
-            spares.kept_bytes += size;
-            spares.buffers[index].push_back(buffer);
-        }
-    });
+    SPARES.with_borrow_mut(|spares| spares.keep(buffer, size));
     bytes
 }
 
-/// Like [`Bytes::copy_from_slice`].
+/// Like [`Bytes::copy_from_slice`], for a driver that ends each turn with [`wipe_copies`].
 pub fn copy(bytes: &[u8]) -> Bytes {
     let mut buffer = buffer(bytes.len());
     buffer.extend_from_slice(bytes);
-    freeze(buffer)
+    if !(1..=WIPED_BYTES_MAX).contains(&bytes.len()) {
+        return freeze(buffer);
+    }
+    let copy = buffer.split().freeze();
+    SPARES.with_borrow_mut(|spares| spares.copies.push((buffer, bytes.len())));
+    copy
+}
+
+/// Zeroes and keeps the buffers of the small copies that have been dropped, since a request may hold a password. A copy
+/// that is still in use is left to its last owner, who frees it.
+pub fn wipe_copies() {
+    SPARES.with_borrow_mut(|spares| {
+        while let Some((mut buffer, len)) = spares.copies.pop() {
+            let (index, size) = size_for(len).expect("a small copy has a size that is kept");
+            if buffer.try_reclaim(size) {
+                buffer.resize(len, 0);
+                buffer.clear();
+                spares.keep(buffer, (index, size));
+            }
+        }
+    });
 }
 
 /// Returns an empty list for the parts of a send or a write.
@@ -129,7 +157,7 @@ pub fn keep_list(mut list: Vec<Bytes>) {
 }
 
 /// Lets go of all buffers. A driver calls this regularly, since buffers that stay in use or have a size that is no longer
-/// needed would take the room of others, and since a free one still holds an old request.
+/// needed would take the room of others.
 pub fn release_buffers() {
     SPARES.with_borrow_mut(|spares| {
         spares.buffers.iter_mut().for_each(|kept| *kept = VecDeque::new());
@@ -189,10 +217,10 @@ mod tests {
 
     #[test]
     fn a_buffer_is_filled_again_only_when_all_its_bytes_are_dropped() {
-        let held = copy(&[1; 1000]).slice(10..20);
+        let held = copy(&[1; 3000]).slice(10..20);
         let burst = || {
             assert!(
-                [2, 3, 4].map(|byte| (byte, copy(&[byte; 1000]))).iter().all(|(byte, it)| it[10] == *byte)
+                [2, 3, 4].map(|byte| (byte, copy(&[byte; 3000]))).iter().all(|(byte, it)| it[10] == *byte)
             )
         };
         (0..10).for_each(|_| burst());
@@ -202,9 +230,19 @@ mod tests {
     }
 
     #[test]
+    fn a_small_copy_is_kept_only_once_it_is_wiped() {
+        let (held, dropped) = (copy(b"one password"), copy(b"another password").as_ptr());
+        assert_eq!(SPARES.with_borrow(|spares| spares.kept_bytes), 0);
+        wipe_copies();
+        assert!(held.is_unique() && held == b"one password"[..], "its owner frees it");
+        assert_eq!(buffer(1).as_ptr(), dropped);
+    }
+
+    #[test]
     fn what_is_kept_is_bounded() {
         let left = allocation_counter::measure(|| {
             drop(Vec::from_iter((0..5000).map(|len| copy(&vec![0; len]))));
+            wipe_copies();
             (0..1000).for_each(|parts| keep_list(Vec::with_capacity(parts)));
         });
         assert!((KEPT_BYTES_MAX..2 * KEPT_BYTES_MAX).contains(&(left.bytes_current as usize)), "{left:?}");

@@ -274,7 +274,7 @@ impl SocketConn {
         events: &mut Vec<SocketEvent>,
     ) -> Result<(), RecvFailure> {
         let (conn, remote_kind) = (self.id, self.remote_kind);
-        let fed = self.frames.feed(bytes, |frame| {
+        let fed = self.frames.feed_spares(bytes, |frame| {
             self.expects_large_frames = frame.len() >= BULK_FRAME_BYTES;
             if self.expects_large_frames && remote_kind == RemoteKind::Client {
                 receive_budget.release(&mut self.reserved);

@@ -247,6 +247,7 @@ impl<M: Machine> ShardDriver<M> {
         self.listeners.arm(&mut self.ring, now);
         self.mail_router.flush(&mut self.ring);
         self.ring.submit_file_calls();
+        spares::wipe_copies();
         if self.machine.has_panicked() { Some(ShardExit::Panicked) } else { self.exit.take() }
     }
 
