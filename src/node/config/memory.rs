@@ -25,7 +25,7 @@ const MIB: u64 = 1 << 20;
 /// A node's baseline memory use in bytes, without shards or traffic. It covers metadata, databases, HTTP and
 /// stacks.
 const NODE_BYTES: u64 = 24 * MIB;
-/// Baseline memory use of an idle shard, in bytes.
+/// Baseline memory use of a shard, in bytes. It covers the spare buffers and the journal's next block too.
 const SHARD_BYTES: u64 = 8 * MIB;
 /// Minimum size of one shard's buffer memory, in bytes. The record cache, requests, responses and disk reads each
 /// get a part. At this size, each part holds two typical batches.
