@@ -61,6 +61,7 @@ impl<'a> RecordCursor<'a> {
     }
 
     /// Reads a length and that many bytes. A length of -1 means that the value is absent.
+    #[inline(always)]
     fn nullable(&mut self) -> Option<Option<&'a [u8]>> {
         match self.varint::<32>()? {
             -1 => Some(None),
@@ -99,6 +100,12 @@ impl<'a> RecordCursor<'a> {
             self.take(key_len)?;
         }
         self.skip_nullable()?;
+        self.check_headers().map(|()| has_key)
+    }
+
+    /// Checks that the unread bytes hold headers, and nothing more.
+    #[inline(always)]
+    fn check_headers(mut self) -> Option<()> {
         // Each header takes at least two bytes. So even if the number
         // of headers is very large, the loop ends with the record.
         let headers = self.varint::<32>()?;
@@ -110,7 +117,7 @@ impl<'a> RecordCursor<'a> {
             self.take(key_len)?;
             self.skip_nullable()?;
         }
-        self.0.is_empty().then_some(has_key)
+        self.0.is_empty().then_some(())
     }
 }
 
@@ -207,10 +214,13 @@ impl<'a> Records<'a> {
         Self { left: records, count: header.records, next_delta: 0, last_delta: header.last_offset_delta }
     }
 
+    #[inline(always)]
     fn read(&mut self) -> Result<Record<'a>, BatchError> {
         let mut left = RecordCursor(self.left);
         let (timestamp_delta_ms, offset_delta, fields) = left.record().ok_or(BAD)?;
-        fields.check_fields().ok_or(BAD)?;
+        let mut rest = fields;
+        let (key, value) = (rest.nullable().ok_or(BAD)?, rest.nullable().ok_or(BAD)?);
+        rest.check_headers().ok_or(BAD)?;
         let offset_delta = u32::try_from(offset_delta)
             .ok()
             .filter(|delta| (self.next_delta..=self.last_delta).contains(delta))
@@ -219,12 +229,11 @@ impl<'a> Records<'a> {
         // The length is read only to skip it, because it may take several bytes.
         let mut body = RecordCursor(bytes);
         body.varint::<32>().ok_or(BAD)?;
-        let mut nullables = fields;
         let record = Record {
             offset_delta,
             timestamp_delta_ms,
-            key: nullables.nullable().ok_or(BAD)?,
-            value: nullables.nullable().ok_or(BAD)?,
+            key,
+            value,
             bytes,
             attributes: *body.0.first().ok_or(BAD)?,
             fields: fields.0,
@@ -259,7 +268,7 @@ pub(super) fn varint_bytes(value: i64) -> usize {
     (u64::BITS - (zigzag(value) | 1).leading_zeros()).div_ceil(7) as usize
 }
 
-fn zigzag(value: i64) -> u64 {
+pub(super) fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)).cast_unsigned()
 }
 

@@ -1,17 +1,17 @@
 //! Writes a record batch in one pass: each record is encoded directly into the batch's buffer, and the header is
 //! filled in at the end.
 
-use bytes::{BufMut, Bytes};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use super::rebuild::set_crc;
-use super::record::{put_varint, varint_bytes};
+use super::record::{varint_bytes, zigzag};
 use super::{Attributes, BatchProducer, Compression, HEADER_BYTES, MAGIC, PREFIX_BYTES};
 
 /// A batch under construction. Like a producer's batch, it will have base offset 0 and leader epoch -1.
 #[derive(Clone, Debug)]
 pub struct BatchWriter {
     /// The batch so far. It begins with space reserved for the header, and the encoded records follow.
-    bytes: Vec<u8>,
+    bytes: BytesMut,
     /// The batch's base and max timestamps, in ms since the epoch. They are `None` until `push` or `set_timestamp` is
     /// called.
     timestamps_ms: Option<(i64, i64)>,
@@ -27,9 +27,15 @@ impl Default for BatchWriter {
 impl BatchWriter {
     /// Creates an empty batch and reserves `bytes` bytes for its records.
     pub fn with_capacity(bytes: usize) -> Self {
-        let mut all = Vec::with_capacity(HEADER_BYTES + bytes);
-        all.put_bytes(0, HEADER_BYTES);
-        Self { bytes: all, timestamps_ms: None, records: 0 }
+        Self::in_buffer(BytesMut::with_capacity(HEADER_BYTES + bytes))
+    }
+
+    /// Creates an empty batch in the memory of `buffer`, whose content is dropped.
+    #[doc(hidden)]
+    pub fn in_buffer(mut buffer: BytesMut) -> Self {
+        buffer.clear();
+        buffer.put_bytes(0, HEADER_BYTES);
+        Self { bytes: buffer, timestamps_ms: None, records: 0 }
     }
 
     /// Returns the number of records in the batch so far.
@@ -77,7 +83,7 @@ impl BatchWriter {
         let out = &mut self.bytes;
         out.reserve(len + 5);
         put_varint(out, len as i64);
-        out.put_u8(0);
+        put_byte(out, 0);
         put_varint(out, time);
         put_varint(out, offset);
         put_nullable(out, key);
@@ -122,7 +128,7 @@ impl BatchWriter {
         }
         h.put_i32(count);
         set_crc(&mut self.bytes);
-        self.bytes.into()
+        self.bytes.freeze()
     }
 
     /// Like [`Self::finish`], but compresses the records if this build has the codec and that makes them smaller.
@@ -149,12 +155,28 @@ fn nullable_bytes(bytes: Option<&[u8]>) -> usize {
     bytes.map_or(1, |bytes| varint_bytes(bytes.len() as i64) + bytes.len())
 }
 
-#[inline]
-fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
+/// `BufMut::put_u8` would call `memcpy` for the one byte.
+#[inline(always)]
+fn put_byte(out: &mut BytesMut, byte: u8) {
+    out.extend_from_slice(&[byte]);
+}
+
+#[inline(always)]
+fn put_varint(out: &mut BytesMut, value: i64) {
+    let mut left = zigzag(value);
+    while left >= 0x80 {
+        put_byte(out, left as u8 | 0x80);
+        left >>= 7;
+    }
+    put_byte(out, left as u8);
+}
+
+#[inline(always)]
+fn put_nullable(out: &mut BytesMut, bytes: Option<&[u8]>) {
     match bytes {
         Some(bytes) => {
             put_varint(out, bytes.len() as i64);
-            out.put_slice(bytes);
+            out.extend_from_slice(bytes);
         }
         None => put_varint(out, -1),
     }
