@@ -7,5 +7,7 @@ mod pending;
 pub use error::until_stopped;
 pub use error::{Error, ErrorKind, Outcome, Reason, Result};
 pub use pending::Pending;
+#[doc(hidden)]
+pub use pending::{GroupEntry, GroupMember, GroupOutcome};
 pub use pending::{block_on, block_on_for};
 pub use pending::{forbid_blocking, may_block, sleep_on, wait_on, wait_on_for};
