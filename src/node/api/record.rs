@@ -61,6 +61,7 @@ impl<'a> Record<'a> {
 
     /// Sets the partition. By default the key determines it, and records without a key rotate over all partitions.
     #[must_use]
+    #[inline]
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
@@ -68,23 +69,27 @@ impl<'a> Record<'a> {
 
     /// Sets the record's timestamp, in ms since 1970. The default is the current time.
     #[must_use]
+    #[inline]
     pub fn timestamp_ms(mut self, timestamp_ms: i64) -> Self {
         self.timestamp_ms = Some(timestamp_ms);
         self
     }
 
     /// Returns the size of the record's content, in bytes.
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len) + 10);
         self.key.map_or(0, <[u8]>::len) + self.value.map_or(0, <[u8]>::len) + headers.sum::<usize>() + 32
     }
 
     /// Returns a size that a batch with this record has at least, without compression.
+    #[inline]
     pub(super) fn batch_bytes_min(&self) -> usize {
         self.bytes() + batch::HEADER_BYTES - 25 - 8 * self.headers.len()
     }
 
     /// Adds the record to a batch. `now_ms` is the default timestamp.
+    #[inline]
     pub(super) fn write(&self, batch: &mut BatchWriter, now_ms: i64) {
         batch.push(self.timestamp_ms.unwrap_or(now_ms), self.key, self.value, &self.headers);
     }
@@ -269,18 +274,37 @@ impl Records {
 
     /// Returns the records in order.
     pub fn iter(&self) -> impl Iterator<Item = Read<'_>> + Send {
-        self.batches.iter().flat_map(move |(header, plain)| {
-            let base = header.base().unwrap_or_default();
-            let records = batch::Records::new(header, plain).map_while(std::result::Result::ok);
-            let read = move |record: batch::Record<'_>| base.plus(u64::from(record.offset_delta));
-            records.filter(move |record| read(*record) >= self.from).map(move |record| Read {
-                partition: self.partition,
-                offset: read(record).0,
-                timestamp_ms: header.timestamp_ms(record.timestamp_delta_ms),
-                record,
-                memory: plain,
-            })
-        })
+        ReadIter { of: self, batches: self.batches.iter(), current: None }
+    }
+}
+
+struct ReadIter<'a> {
+    of: &'a Records,
+    batches: std::slice::Iter<'a, (BatchHeader, Bytes)>,
+    /// The batch that is being read, its base offset, and its unread records.
+    current: Option<(&'a (BatchHeader, Bytes), Offset, batch::Records<'a>)>,
+}
+
+impl<'a> Iterator for ReadIter<'a> {
+    type Item = Read<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Read<'a>> {
+        loop {
+            if let Some(((header, memory), base, records)) = &mut self.current
+                && let Some(Ok(record)) = records.next()
+            {
+                let offset = base.0 + u64::from(record.offset_delta);
+                if offset < self.of.from.0 {
+                    continue;
+                }
+                let timestamp_ms = header.timestamp_ms(record.timestamp_delta_ms);
+                return Some(Read { partition: self.of.partition, offset, timestamp_ms, record, memory });
+            }
+            let next @ (header, plain) = self.batches.next()?;
+            self.current =
+                Some((next, header.base().unwrap_or_default(), batch::Records::new(header, plain)));
+        }
     }
 }
 
@@ -311,26 +335,31 @@ impl fmt::Debug for Read<'_> {
 
 impl<'a> Read<'a> {
     /// Returns the index of the record's partition.
+    #[inline]
     pub fn partition(&self) -> u32 {
         self.partition
     }
 
     /// Returns the record's offset in its partition.
+    #[inline]
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
     /// Returns the record's timestamp, in ms since 1970.
+    #[inline]
     pub fn timestamp_ms(&self) -> i64 {
         self.timestamp_ms
     }
 
     /// Returns the key, if the record has one.
+    #[inline]
     pub fn key(&self) -> Option<&'a [u8]> {
         self.record.key
     }
 
     /// Returns the value, or `None` for a tombstone.
+    #[inline]
     pub fn value(&self) -> Option<&'a [u8]> {
         self.record.value
     }

@@ -3,14 +3,15 @@
 #![expect(clippy::disallowed_types, reason = "driver: any thread may wait, and none wakes under the lock")]
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crate::api::coalescing::WaiterInterest;
-use crate::handle::{Error, Result, wait_on, wait_on_for};
+use crate::handle::{Error, GroupEntry, GroupMember, GroupOutcome, Pending, Result, wait_on, wait_on_for};
 
 /// Where a record was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,8 +27,8 @@ pub struct Placed {
 pub(super) struct BatchTicket {
     partition: u32,
     fate: OnceLock<Fate>,
-    /// The number of the last waiter, and one waker for each.
-    waiting: Mutex<(u64, BTreeMap<u64, Waker>)>,
+    /// One waker for each waiter, by its number.
+    waiting: Mutex<BTreeMap<NonZeroU64, Waker>>,
     pub interest: WaiterInterest,
     hold: Arc<Hold>,
 }
@@ -37,6 +38,8 @@ pub(super) struct BatchTicket {
 pub(super) struct Hold {
     pub is_on: AtomicBool,
     pub release: OnceLock<Waker>,
+    /// Numbers the waiters of all batches, since a split moves a waiter to another one.
+    waiters: AtomicU64,
 }
 
 impl Hold {
@@ -48,7 +51,36 @@ impl Hold {
 }
 
 /// The wakers of records that have ended. They are the program's code, so they run only after the producer is unlocked.
-pub(super) type Woken = Vec<Waker>;
+#[derive(Debug, Default)]
+pub(super) struct Woken {
+    /// Usually there is only one, which so needs no allocation.
+    first: Option<Waker>,
+    rest: Vec<Waker>,
+}
+
+impl Woken {
+    fn push(&mut self, waker: Waker) {
+        match self.first {
+            None => self.first = Some(waker),
+            Some(_) => self.rest.push(waker),
+        }
+    }
+
+    pub fn append(&mut self, other: &mut Self) {
+        if let Some(first) = other.first.take() {
+            self.push(first);
+            self.rest.append(&mut other.rest);
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.first.is_none()
+    }
+
+    pub fn wake(self) {
+        self.first.into_iter().chain(self.rest).for_each(Waker::wake);
+    }
+}
 
 #[derive(Debug)]
 enum Fate {
@@ -64,6 +96,11 @@ impl BatchTicket {
         Arc::new(Self { partition, fate, waiting, interest, hold: Arc::clone(hold) })
     }
 
+    /// Makes the ticket of an ended batch that of a new one.
+    pub fn renew(&mut self, partition: u32) {
+        (self.partition, self.fate, self.interest) = (partition, OnceLock::new(), WaiterInterest::default());
+    }
+
     pub fn end(&self, outcome: Result<u64>, woken: &mut Woken) {
         self.settle(Fate::Ended(outcome), woken);
     }
@@ -74,12 +111,104 @@ impl BatchTicket {
 
     fn settle(&self, fate: Fate, woken: &mut Woken) {
         assert!(self.fate.set(fate).is_ok(), "a batch has one fate");
-        let waiting = std::mem::take(&mut self.waiting().1);
-        woken.extend(waiting.into_values());
+        let mut waiting = self.waiting();
+        // Emptied like this, the map keeps its memory for the ticket's next batch.
+        while let Some((_, waker)) = waiting.pop_first() {
+            woken.push(waker);
+        }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, (u64, BTreeMap<u64, Waker>)> {
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<NonZeroU64, Waker>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the batch that has a record now, and the record's outcome if that batch has ended.
+    #[inline]
+    fn find(&self, mut index: u32) -> (&Self, Option<Result<Placed>>) {
+        let mut ticket = self;
+        loop {
+            match ticket.fate.get() {
+                None => return (ticket, None),
+                Some(Fate::Ended(Ok(base))) => {
+                    let placed = Placed { partition: ticket.partition, offset: base + u64::from(index) };
+                    return (ticket, Some(Ok(placed)));
+                }
+                Some(Fate::Ended(Err(error))) => return (ticket, Some(Err(error.clone()))),
+                Some(Fate::Split(parts)) => {
+                    let (first, part) = &parts[parts.partition_point(|(first, _)| *first <= index) - 1];
+                    (ticket, index) = (part, index - first);
+                }
+            }
+        }
+    }
+}
+
+impl GroupOutcome<Placed> for BatchTicket {
+    #[inline]
+    fn look(&self, index: u32) -> Option<Result<Placed>> {
+        self.find(index).1
+    }
+
+    fn poll(&self, member: &mut GroupMember, cx: &mut Context<'_>) -> Poll<Result<Placed>> {
+        loop {
+            let (ticket, outcome) = self.find(member.index);
+            if let Some(outcome) = outcome {
+                return Poll::Ready(outcome);
+            }
+            ticket.interest.on_poll();
+            ticket.hold.on_wait();
+            let waker = cx.waker().clone();
+            let mut waiting = ticket.waiting();
+            // The batch may have ended before it could know of this waker.
+            if ticket.fate.get().is_none() {
+                let next =
+                    || NonZeroU64::MIN.saturating_add(self.hold.waiters.fetch_add(1, Ordering::Relaxed));
+                let waiter = *member.waiter.get_or_insert_with(next);
+                let _earlier = waiting.insert(waiter, waker);
+                drop(waiting);
+                return Poll::Pending;
+            }
+        }
+    }
+
+    fn forget(&self, member: &GroupMember) {
+        if let (Some(waiter), (ticket, None)) = (member.waiter, self.find(member.index)) {
+            let _waker = ticket.waiting().remove(&waiter);
+        }
+    }
+}
+
+impl GroupEntry<Delivery> for BatchTicket {
+    fn into_entry(self: Arc<Self>, index: u32) -> Delivery {
+        RecordTicket { batch: self, index }.into_delivery()
+    }
+}
+
+/// A record's place in its batch, from which each kind of call makes its result without an allocation.
+#[derive(Debug)]
+pub(super) struct RecordTicket {
+    pub batch: Arc<BatchTicket>,
+    pub index: u32,
+}
+
+impl RecordTicket {
+    /// Returns the ticket of a record that no batch has taken.
+    pub fn refused(error: Error) -> Self {
+        let batch = BatchTicket::new(0, &Arc::default());
+        batch.end(Err(error), &mut Woken::default());
+        Self { batch, index: 0 }
+    }
+
+    pub fn into_delivery(self) -> Delivery {
+        Delivery { ticket: self.batch, member: GroupMember { index: self.index, waiter: None } }
+    }
+
+    pub fn into_published(self) -> Pending<Placed> {
+        Pending::member(self.batch, self.index)
+    }
+
+    pub fn into_enqueued(self) -> Pending<Delivery> {
+        Pending::joined(self.batch, self.index)
     }
 }
 
@@ -88,36 +217,23 @@ impl BatchTicket {
 #[derive(Debug)]
 pub struct Delivery {
     ticket: Arc<BatchTicket>,
-    index: u32,
-    /// Its number among the ticket's waiters, once it has waited.
-    waiter: Option<u64>,
+    member: GroupMember,
 }
 
 impl Delivery {
     pub(super) fn new(ticket: &Arc<BatchTicket>, index: u32) -> Self {
-        Self { ticket: Arc::clone(ticket), index, waiter: None }
+        RecordTicket { batch: Arc::clone(ticket), index }.into_delivery()
     }
 
-    /// Returns the delivery of a record that no batch has taken.
-    pub(super) fn refused(error: Error) -> Self {
-        let ticket = BatchTicket::new(0, &Arc::default());
-        ticket.end(Err(error), &mut Woken::new());
-        Self::new(&ticket, 0)
+    /// Returns the outcome, if the record has ended. This does not count as waiting for it.
+    #[inline]
+    pub(super) fn look(&self) -> Option<Result<Placed>> {
+        self.ticket.look(self.member.index)
     }
 
-    fn look(&mut self) -> Option<Result<Placed>> {
-        loop {
-            match self.ticket.fate.get()? {
-                Fate::Ended(outcome) => {
-                    let (partition, index) = (self.ticket.partition, u64::from(self.index));
-                    return Some(outcome.clone().map(|base| Placed { partition, offset: base + index }));
-                }
-                Fate::Split(parts) => {
-                    let (first, part) = &parts[parts.partition_point(|(first, _)| *first <= self.index) - 1];
-                    *self = Self::new(part, self.index - first);
-                }
-            }
-        }
+    /// Identifies the batch that has the record now, for as long as this delivery exists.
+    pub(super) fn batch_key(&self) -> usize {
+        std::ptr::from_ref(self.ticket.find(self.member.index).0).addr()
     }
 
     /// Blocks this thread until the record is acknowledged.
@@ -126,25 +242,26 @@ impl Delivery {
     /// Returns the error of a failed write. [`Error::outcome`](crate::api::Error::outcome) shows whether the record may
     /// still be in the log.
     pub fn wait(self) -> Result<Placed> {
-        wait_on(self)
+        self.look().unwrap_or_else(|| wait_on(self))
     }
 
     /// Blocks this thread until the record is acknowledged, or returns `None` after `time`.
     pub fn wait_for(&mut self, time: Duration) -> Option<Result<Placed>> {
-        wait_on_for(self, time)
+        self.look().or_else(|| wait_on_for(self, time))
     }
 }
 
 impl Clone for Delivery {
     fn clone(&self) -> Self {
-        Self::new(&self.ticket, self.index)
+        Self::new(&self.ticket, self.member.index)
     }
 }
 
 impl Drop for Delivery {
+    #[inline]
     fn drop(&mut self) {
-        if let Some(waiter) = self.waiter.filter(|_| self.ticket.fate.get().is_none()) {
-            let _waker = self.ticket.waiting().1.remove(&waiter);
+        if self.member.waiter.is_some() {
+            self.ticket.forget(&self.member);
         }
     }
 }
@@ -154,23 +271,7 @@ impl Future for Delivery {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        loop {
-            if let Some(outcome) = this.look() {
-                return Poll::Ready(outcome);
-            }
-            this.ticket.interest.on_poll();
-            this.ticket.hold.on_wait();
-            let waker = cx.waker().clone();
-            let mut waiting = this.ticket.waiting();
-            // The batch may have ended before it could know of this waker.
-            if this.ticket.fate.get().is_none() {
-                waiting.0 += 1;
-                let waiter = *this.waiter.get_or_insert(waiting.0);
-                let _earlier = waiting.1.insert(waiter, waker);
-                drop(waiting);
-                return Poll::Pending;
-            }
-        }
+        GroupOutcome::poll(&*this.ticket, &mut this.member, cx)
     }
 }
 
@@ -182,11 +283,32 @@ mod tests {
     fn a_waiter_has_one_waker_until_it_is_dropped() {
         let ticket = BatchTicket::new(0, &Arc::default());
         let mut deliveries = [0, 1].map(|index| Delivery::new(&ticket, index));
+        let mut published = RecordTicket { batch: Arc::clone(&ticket), index: 2 }.into_published();
         for _ in 0..10 {
             deliveries.iter_mut().for_each(|delivery| assert!(delivery.wait_for(Duration::ZERO).is_none()));
+            assert!(published.wait_for(Duration::ZERO).is_none());
         }
-        assert_eq!(ticket.waiting().1.len(), 2);
-        drop(deliveries);
-        assert!(ticket.waiting().1.is_empty());
+        assert_eq!(ticket.waiting().len(), 3);
+        drop((deliveries, published));
+        assert!(ticket.waiting().is_empty());
+    }
+
+    #[test]
+    fn a_waiter_follows_its_record_through_a_split_and_takes_no_waker_of_another() {
+        let (hold, mut woken) = (Arc::default(), Woken::default());
+        let [whole, first, second] = [(); 3].map(|()| BatchTicket::new(5, &hold));
+        let mut early = RecordTicket { batch: Arc::clone(&whole), index: 3 }.into_published();
+        assert!(early.wait_for(Duration::ZERO).is_none());
+        whole.split(vec![(0, first), (2, Arc::clone(&second))], &mut woken);
+        assert!(!woken.is_empty());
+        let mut late = Delivery::new(&second, 0);
+        assert!(late.wait_for(Duration::ZERO).is_none() && early.wait_for(Duration::ZERO).is_none());
+        assert_eq!(second.waiting().len(), 2);
+        drop(late);
+        assert_eq!(second.waiting().len(), 1);
+        second.end(Ok(40), &mut woken);
+        let placed = Ok(Placed { partition: 5, offset: 41 });
+        assert_eq!(early.wait_for(Duration::ZERO), Some(placed.clone()));
+        assert_eq!(early.wait(), placed);
     }
 }

@@ -23,8 +23,9 @@ impl<T> Lines<T> {
         self.heads.is_empty()
     }
 
+    #[inline]
     pub fn has(&self, partition: u32) -> bool {
-        self.by_partition.contains_key(&partition)
+        !self.is_empty() && self.by_partition.contains_key(&partition)
     }
 
     /// Adds a call that is later than all others.
@@ -85,12 +86,14 @@ impl Fill {
     ///
     /// An empty partition with a leader may overdraw the common part by a record, or smaller records would overtake a large
     /// one for ever.
+    #[inline]
     pub fn has_room(&self, own_bytes: usize, len: usize, is_offline: bool) -> bool {
         let (beyond, may_overdraw) = (self.beyond_share(own_bytes, len), own_bytes == 0 && !is_offline);
         let needed = if may_overdraw { 0 } else { beyond };
         beyond == 0 || self.used_bytes == 0 || self.common_bytes + needed <= self.common_bytes_max
     }
 
+    #[inline]
     pub fn add(&mut self, own_bytes_before: usize, len: usize) {
         self.common_bytes += self.beyond_share(own_bytes_before, len);
         self.used_bytes += len;

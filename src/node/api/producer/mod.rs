@@ -4,8 +4,10 @@ mod deliveries;
 mod delivery;
 mod failures;
 mod line;
+mod lock;
 mod send_queue;
 mod sender;
+mod spares;
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ pub use delivery::{Delivery, Placed};
 use super::handle_env::HandleEnv;
 use super::record::Record;
 use crate::handle::{Error, Pending, Result};
+use delivery::RecordTicket;
 use send_queue::SendOptions;
 use sender::Sender;
 
@@ -127,6 +130,9 @@ impl ProducerBuilder {
 /// Publishes records to one topic. Clones share one buffer, and may be used by any thread.
 ///
 /// Records that were enqueued are delivered even if the producer is dropped, and a stop of the engine waits for them.
+///
+/// While the buffer has room, a record is copied once, into its batch, and needs no allocation of its own. New batches use
+/// the memory of acknowledged ones, of which the producer keeps up to a quarter of its buffer's size.
 pub struct Producer(
     Arc<ProducerHandle>,
     /// The number of failed records that this clone's flushes need not report.
@@ -154,26 +160,25 @@ impl Producer {
     /// If the buffer is full, the record first waits for room, behind earlier ones of its partition.
     pub fn publish(&self, record: Record<'_>) -> Pending<Placed> {
         match self.0.0.push(&record) {
-            Ok(delivery) => Pending::new(delivery),
-            Err(place) => Pending::new(async { place.turn().await?.await }),
+            Ok(ticket) => ticket.into_published(),
+            Err(place) => Pending::new(async { place.turn().await?.into_delivery().await }),
         }
     }
 
     /// Enqueues a record as soon as the buffer has room. Await the returned [`Delivery`] for the acknowledgement.
     pub fn enqueue(&self, record: Record<'_>) -> Pending<Delivery> {
         match self.0.0.push(&record) {
-            Ok(delivery) => Pending::ready(Ok(delivery)),
-            Err(place) => Pending::new(place.turn()),
+            Ok(ticket) => ticket.into_enqueued(),
+            Err(place) => Pending::new(async { place.turn().await.map(RecordTicket::into_delivery) }),
         }
     }
 
-    /// Enqueues a record if the buffer has room, and no earlier one waits for it. This allocates for each new batch, but not
-    /// for each record.
+    /// Enqueues a record if the buffer has room, and no earlier one waits for it.
     ///
     /// # Errors
     /// When the buffer is full. [`Full`] gives the record back.
     pub fn try_enqueue<'a>(&self, record: Record<'a>) -> Result<Delivery, Full<'a>> {
-        self.0.0.try_push(&record).ok_or(Full(record))
+        self.0.0.try_push(&record).map(RecordTicket::into_delivery).ok_or(Full(record))
     }
 
     /// Waits until the records of all earlier calls are acknowledged, whichever clone has made them. Fails if any

@@ -8,8 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, Weak};
-use std::task::Waker;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -20,10 +19,12 @@ use highwater_shards::mail::{Acks, Answer, Op, PartitionError, Token};
 use highwater_shards::time::Instant;
 use tokio::sync::{oneshot, watch};
 
-use super::delivery::{Delivery, Hold, Woken};
+use super::delivery::{Delivery, Hold, RecordTicket, Woken};
 use super::failures::Failures;
 use super::line::{Fill, Lines, NO_SHARE, Spot};
-use super::send_queue::{PartitionSendQueue, SendOptions, too_large};
+use super::lock::{lock, try_lock};
+use super::send_queue::{PartitionSendQueue, PublishCall, SendOptions, too_large};
+use super::spares::Spares;
 use crate::api::coalescing;
 use crate::api::handle_env::{HandleEnv, ProducerIdAndEpoch};
 use crate::api::inbox::{InboxOwner, ResponseInbox};
@@ -38,6 +39,8 @@ use crate::metadata::image::{Image, Topic};
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Backoff after a failure to get a producer id.
 const IDENTITY_RETRY: Duration = Duration::from_millis(20);
+/// How often the spare memory is freed, so that an idle producer keeps none.
+const SPARES_KEPT_FOR: Duration = Duration::from_secs(60);
 /// A record without a key goes to one of so many next partitions.
 const CANDIDATES_MAX: usize = 32;
 /// A `Remote` may not have heard of a raised limit yet, so it lets the leader judge records up to this size.
@@ -67,6 +70,8 @@ struct State {
     /// The topic's `max.message.bytes`.
     limit: usize,
     fill: Fill,
+    spares: Spares,
+    spares_timer: Option<Timer>,
     /// The records that wait for room, and the flushes that wait for earlier ones of those.
     lines: Lines<WaitingRecord>,
     flushes: BTreeMap<u64, oneshot::Sender<Vec<Delivery>>>,
@@ -101,14 +106,14 @@ struct WaitingRecord {
     throttled: Duration,
     /// Its part of `State::fill`, if it has room and waits only for a `Remote` to hear of its partition.
     reserved_bytes: usize,
-    done: oneshot::Sender<Delivery>,
+    done: oneshot::Sender<RecordTicket>,
 }
 
 /// All that runs wakers.
 #[derive(Default)]
 struct AfterUnlock {
     woken: Woken,
-    records: Vec<(oneshot::Sender<Delivery>, Delivery)>,
+    records: Vec<(oneshot::Sender<RecordTicket>, RecordTicket)>,
     flushes: Vec<(oneshot::Sender<Vec<Delivery>>, Vec<Delivery>)>,
 }
 
@@ -118,9 +123,9 @@ impl AfterUnlock {
     }
 
     fn run(self) {
-        self.woken.into_iter().for_each(Waker::wake);
+        self.woken.wake();
         // Nobody may be waiting for a turn any more.
-        self.records.into_iter().for_each(|(done, delivery)| _ = done.send(delivery));
+        self.records.into_iter().for_each(|(done, ticket)| _ = done.send(ticket));
         self.flushes.into_iter().for_each(|(done, deliveries)| _ = done.send(deliveries));
     }
 }
@@ -174,7 +179,7 @@ impl Sender {
                 options,
                 hold: Arc::default(),
                 reported: AtomicU64::new(0),
-                state: Mutex::default(),
+                state: Mutex::new(State { spares: Spares::new(buffer_bytes / 4), ..State::default() }),
             }
         });
         sender.env.stop.register(&sender)?;
@@ -192,36 +197,53 @@ impl Sender {
     }
 
     /// Enqueues a record, unless it would have to wait for room.
-    pub fn try_push(&self, record: &Record<'_>) -> Option<Delivery> {
+    pub fn try_push(&self, record: &Record<'_>) -> Option<RecordTicket> {
+        let call = self.call(record);
         self.with(|state| {
-            let now = self.env.now();
-            let index = self.partition_of(state, record, now);
-            self.push_if_room(state, index, record, now)
+            let index = self.partition_of(state, &call);
+            self.push_if_room(state, index, &call)
         })
     }
 
     /// Enqueues a record, or gives it a place in its partition's line.
-    pub fn push(self: &Arc<Self>, record: &Record<'_>) -> Result<Delivery, Place<Delivery>> {
+    pub fn push(self: &Arc<Self>, record: &Record<'_>) -> Result<RecordTicket, Place<RecordTicket>> {
+        let call = self.call(record);
         self.with(|state| {
-            let called = self.env.now();
-            let index = self.partition_of(state, record, called);
+            let index = self.partition_of(state, &call);
             // A `Remote` may not have heard of a new partition yet.
             let is_unknown = self.env.remote.is_some() && index as usize >= state.queues.len();
             if (!is_unknown || state.failures.is_stopping())
-                && let Some(delivery) = self.push_if_room(state, index, record, called)
+                && let Some(ticket) = self.push_if_room(state, index, &call)
             {
-                return Ok(delivery);
+                return Ok(ticket);
             }
-            let has_room = is_unknown && state.fill.has_room(NO_SHARE, record.bytes(), true);
-            let reserved_bytes = if has_room { record.bytes() } else { 0 };
-            state.fill.add(NO_SHARE, reserved_bytes);
-            state.last_call += 1;
-            state.may_admit |= !state.lines.has(index);
-            let ((done, turn), spot) = (oneshot::channel(), (state.last_call, index));
-            let (record, throttled) = (record.clone().into_owned(), state.throttled);
-            state.lines.push(spot, WaitingRecord { record, called, throttled, reserved_bytes, done });
-            Err(Place { sender: Arc::clone(self), spot: (!has_room).then_some(spot), turn })
+            Err(self.line_up(state, index, &call, is_unknown))
         })
+    }
+
+    /// Does the part of a call that needs no lock.
+    #[inline(always)]
+    fn call<'a>(&self, record: &'a Record<'a>) -> PublishCall<'a> {
+        PublishCall::new(record, self.env.now(), self.env.wall_ms())
+    }
+
+    #[cold]
+    fn line_up(
+        self: &Arc<Self>,
+        state: &mut State,
+        index: u32,
+        call: &PublishCall<'_>,
+        is_unknown: bool,
+    ) -> Place<RecordTicket> {
+        let has_room = is_unknown && state.fill.has_room(NO_SHARE, call.bytes, true);
+        let reserved_bytes = if has_room { call.bytes } else { 0 };
+        state.fill.add(NO_SHARE, reserved_bytes);
+        state.last_call += 1;
+        state.may_admit |= !state.lines.has(index);
+        let ((done, turn), spot) = (oneshot::channel(), (state.last_call, index));
+        let (record, throttled) = (call.record.clone().into_owned(), state.throttled);
+        state.lines.push(spot, WaitingRecord { record, called: call.at, throttled, reserved_bytes, done });
+        Place { sender: Arc::clone(self), spot: (!has_room).then_some(spot), turn }
     }
 
     /// Sends all batches now. The turn yields deliveries that end when all earlier calls have.
@@ -252,8 +274,9 @@ impl Sender {
     }
 
     /// Runs `work` under the lock, and then handles the answers that have come meanwhile.
+    #[inline]
     fn with<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         let outcome = work(&mut state);
         if self.release(state) {
             self.on_answers();
@@ -262,42 +285,53 @@ impl Sender {
     }
 
     /// Lets in who has room now, and unlocks. Returns whether the caller has to look at the inbox.
-    fn release(&self, mut state: MutexGuard<'_, State>) -> bool {
+    #[inline]
+    fn release(&self, state: MutexGuard<'_, State>) -> bool {
+        let is_over = if state.may_admit || state.orphan.is_some() || !state.after_unlock.is_empty() {
+            self.release_with_work(state)
+        } else {
+            let is_over = state.ended.is_some();
+            drop(state);
+            is_over
+        };
+        fence(Ordering::SeqCst);
+        !self.inbox.is_empty() || (self.inbox.has_ended() && !is_over)
+    }
+
+    /// Returns whether the producer has ended.
+    #[inline(never)]
+    fn release_with_work(&self, mut state: MutexGuard<'_, State>) -> bool {
         while std::mem::take(&mut state.may_admit) {
             self.admit(&mut state);
         }
         let is_done = state.fill.used_bytes == 0 && state.lines.is_empty();
         let (_orphan, is_over) = (state.orphan.take_if(|_| is_done), state.ended.is_some());
-        let after_unlock = (!state.after_unlock.is_empty()).then(|| std::mem::take(&mut state.after_unlock));
+        let after_unlock = std::mem::take(&mut state.after_unlock);
         drop(state);
-        after_unlock.into_iter().for_each(AfterUnlock::run);
-        fence(Ordering::SeqCst);
-        !self.inbox.is_empty() || (self.inbox.has_ended() && !is_over)
+        after_unlock.run();
+        is_over
     }
 
     /// A record that is certain to fail needs no room.
+    #[inline(always)]
     fn has_room(&self, state: &State, index: u32, len: usize) -> bool {
         let queue = state.queues.get(index as usize).filter(|_| state.ended.is_none());
         queue.is_none_or(|(queue, _)| state.fill.has_room(queue.buffered_bytes(), len, queue.is_offline))
     }
 
-    fn push_if_room(
-        &self,
-        state: &mut State,
-        index: u32,
-        record: &Record<'_>,
-        now: Instant,
-    ) -> Option<Delivery> {
+    fn push_if_room(&self, state: &mut State, index: u32, call: &PublishCall<'_>) -> Option<RecordTicket> {
         if state.failures.is_stopping() {
             state.failures.add_late_call();
-            return Some(Delivery::refused(Error::stopped()));
+            return Some(RecordTicket::refused(Error::stopped()));
         }
         let is_first = !state.lines.has(index);
-        if is_first && !self.has_room(state, index, record.bytes()) {
+        if is_first && !self.has_room(state, index, call.bytes) {
             self.send_all(state);
+            if !self.has_room(state, index, call.bytes) {
+                return None;
+            }
         }
-        (is_first && self.has_room(state, index, record.bytes()))
-            .then(|| self.take(state, index, record, now))
+        is_first.then(|| self.take(state, index, call))
     }
 
     /// Gives the waiting calls their turns, the oldest first.
@@ -322,14 +356,18 @@ impl Sender {
             let WaitingRecord { record, reserved_bytes, done, .. } =
                 state.lines.remove(spot).expect("it is first");
             state.fill.free(NO_SHARE, reserved_bytes);
-            let delivery = if now < deadline {
-                self.take(state, index, &record.borrow(), since.min(now))
+            let ticket = if now < deadline {
+                self.take(
+                    state,
+                    index,
+                    &PublishCall::new(&record.borrow(), since.min(now), self.env.wall_ms()),
+                )
             } else {
                 let why = if needs_lookup { "no node has described" } else { "its buffer is still full for" };
                 let words = format!("the producer's timeout is over, and {why} {}/{index}", self.topic);
                 refuse(state, Error::new(ErrorKind::TimedOut, words))
             };
-            state.after_unlock.records.push((done, delivery));
+            state.after_unlock.records.push((done, ticket));
             has_moved = true;
         }
         // What lingers holds the room that others wait for.
@@ -360,39 +398,59 @@ impl Sender {
         });
     }
 
-    fn partition_of(&self, state: &mut State, record: &Record<'_>, now: Instant) -> u32 {
+    #[inline(always)]
+    fn partition_of(&self, state: &mut State, call: &PublishCall<'_>) -> u32 {
         self.refresh(state);
-        match (record.partition, record.key) {
+        match (call.record.partition, call.record.key) {
             (Some(partition), _) => partition,
             (None, Some(key)) => of_key(key, u32::try_from(state.queues.len()).unwrap_or(u32::MAX)),
-            (None, None) => self.next_turn(state, record.bytes(), now) as u32,
+            (None, None) if self.keeps_turn(state, call) => state.turn as u32,
+            (None, None) => self.next_turn(state, call.bytes, call.at) as u32,
         }
     }
 
-    fn take(&self, state: &mut State, index: u32, record: &Record<'_>, called: Instant) -> Delivery {
-        let (index, count) = (index as usize, state.queues.len());
-        if let Some(error) = state.ended.clone() {
+    fn take(&self, state: &mut State, index: u32, call: &PublishCall<'_>) -> RecordTicket {
+        let (index, record) = (index as usize, call.record);
+        if state.ended.is_some() || index >= state.queues.len() || self.is_too_large(state, record) {
+            let error = self.refusal(state, index, record);
             return refuse(state, error);
-        } else if index >= count {
-            self.env.mark_metadata_stale();
-            let why = format!("there is no partition {index}: the last one is {}", count - 1);
-            return refuse(state, Error::new(ErrorKind::Unknown, why));
-        } else if self.is_too_large(state, record) {
-            return refuse(state, too_large(&self.topic, record.batch_bytes_min()));
         }
         let queue = &mut state.queues[index].0;
-        state.fill.add(queue.buffered_bytes(), record.bytes());
-        let (delivery, is_new) = queue.push(record, called, self.env.wall_ms());
+        state.fill.add(queue.buffered_bytes(), call.bytes);
+        let (ticket, is_new) = queue.push(call, &mut state.spares);
         if is_new {
             if record.partition.is_none() && record.key.is_none() {
                 state.turn = (index + 1) % state.queues.len();
             }
             self.work(state, index);
         }
-        delivery
+        ticket
+    }
+
+    /// Says why no batch takes a record.
+    #[cold]
+    fn refusal(&self, state: &State, index: usize, record: &Record<'_>) -> Error {
+        if let Some(error) = &state.ended {
+            error.clone()
+        } else if index >= state.queues.len() {
+            self.env.mark_metadata_stale();
+            let why = format!("there is no partition {index}: the last one is {}", state.queues.len() - 1);
+            Error::new(ErrorKind::Unknown, why)
+        } else {
+            too_large(&self.topic, record.batch_bytes_min())
+        }
+    }
+
+    /// Whether a record without a key can go to the partition whose turn it is, as nearly all can.
+    #[inline(always)]
+    fn keeps_turn(&self, state: &State, call: &PublishCall<'_>) -> bool {
+        !state.queues[state.turn].0.is_stalled(call.at)
+            && !state.lines.has(state.turn as u32)
+            && self.has_room(state, state.turn as u32, call.bytes)
     }
 
     /// Returns the partition for a record without a key. It passes over those that do not get on (KIP-794).
+    #[inline(never)]
     fn next_turn(&self, state: &mut State, len: usize, now: Instant) -> usize {
         let count = state.queues.len();
         let candidates = (0..count.min(CANDIDATES_MAX)).map(|step| (state.turn + step) % count);
@@ -406,20 +464,27 @@ impl Sender {
     }
 
     /// Whether the leader is sure to refuse the record.
+    #[inline(always)]
     fn is_too_large(&self, state: &State, record: &Record<'_>) -> bool {
         let limit = if self.env.remote.is_some() { state.limit.max(JUDGED_BYTES_MAX) } else { state.limit };
         self.options.codec == Compression::None && record.batch_bytes_min() > limit
     }
 
     /// Picks up partitions that were added to the topic, and a change of its size limit.
+    #[inline(always)]
     fn refresh(&self, state: &mut State) {
-        if let Some(images) = state.images.as_mut().filter(|images| images.has_changed().unwrap_or(false)) {
-            let image = Arc::clone(&images.borrow_and_update());
-            image
-                .topic_by_id(self.routes.id)
-                .into_iter()
-                .for_each(|topic| self.apply_topic(state, topic, &image));
+        if state.images.as_ref().is_some_and(|images| images.has_changed().unwrap_or(false)) {
+            self.apply_newest_image(state);
         }
+    }
+
+    #[cold]
+    fn apply_newest_image(&self, state: &mut State) {
+        let image = Arc::clone(&state.images.as_mut().expect("they have changed").borrow_and_update());
+        image
+            .topic_by_id(self.routes.id)
+            .into_iter()
+            .for_each(|topic| self.apply_topic(state, topic, &image));
     }
 
     fn apply_topic(&self, state: &mut State, topic: &Topic, image: &Image) {
@@ -467,6 +532,9 @@ impl Sender {
             self.end(state, &error);
         }
         state.take_ended(index);
+        if state.spares_timer.is_none() && !state.spares.is_empty() {
+            self.arm(&mut state.spares_timer, now + SPARES_KEPT_FOR, |_, state| state.drop_spares());
+        }
         let (queue, timer) = &mut state.queues[index];
         state.throttled = state.throttled.max(queue.throttled);
         if let Some(at) = queue.poll_timeout(now) {
@@ -574,17 +642,26 @@ impl Sender {
             *timer = None;
             state.take_ended(index);
         }
+        state.drop_spares();
         state.may_admit = true;
     }
 }
 
 impl State {
+    fn drop_spares(&mut self) {
+        self.spares.clear();
+        self.spares_timer = None;
+    }
+
     fn take_ended(&mut self, index: usize) {
         let queue = &mut self.queues[index].0;
         let (own_bytes, ended) = (queue.buffered_bytes(), &mut queue.ended);
         self.may_admit |= ended.freed_bytes > 0 && !self.lines.is_empty();
         self.fill.free(own_bytes, std::mem::take(&mut ended.freed_bytes));
         self.after_unlock.woken.append(&mut ended.woken);
+        if !ended.spent.is_empty() {
+            ended.spent.drain(..).for_each(|(ticket, bytes)| self.spares.keep(ticket, bytes));
+        }
         if let Some(error) = ended.error.take() {
             self.failures.add(std::mem::take(&mut ended.failed), error);
         }
@@ -612,21 +689,17 @@ impl AcceptedWork for Sender {
 }
 
 /// Fails a record that no batch takes.
-fn refuse(state: &mut State, error: Error) -> Delivery {
+fn refuse(state: &mut State, error: Error) -> RecordTicket {
     state.failures.add(1, error.clone());
-    Delivery::refused(error)
+    RecordTicket::refused(error)
 }
 
 impl InboxOwner for Sender {
     fn on_answers(&self) {
         fence(Ordering::SeqCst);
         loop {
-            let mut state = match self.state.try_lock() {
-                Ok(state) => state,
-                Err(TryLockError::Poisoned(state)) => state.into_inner(),
-                // Whoever holds the lock looks again after it lets go.
-                Err(TryLockError::WouldBlock) => return,
-            };
+            // Whoever holds the lock looks again after it lets go.
+            let Some(mut state) = try_lock(&self.state) else { return };
             let has_ended = self.inbox.has_ended();
             while let Some((Token(token), answer)) = self.inbox.next() {
                 let Answer::Appended(answer) = answer else { unreachable!("a producer only appends") };

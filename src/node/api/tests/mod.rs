@@ -442,6 +442,26 @@ fn batches_need_memory_and_records_need_none() {
 }
 
 #[test]
+fn a_record_in_flight_alone_needs_no_memory() {
+    const RECORDS: u64 = 620;
+    with_topic("one-in-flight", |engine| {
+        let in_memory = Topic::new("m").partitions(1).setting("highwater.durability", "replicated");
+        engine.create_topic(in_memory).wait().unwrap();
+        let (producer, record) = (engine.producer("m").open().unwrap(), Record::new(&[7; 100]).key("key"));
+        let publish = || {
+            for _ in 0..RECORDS / 2 {
+                producer.publish(record.clone()).wait().unwrap();
+                producer.enqueue(record.clone()).wait().unwrap().wait().unwrap();
+            }
+        };
+        publish();
+        let allocated = allocation_counter::measure(publish);
+        // The shard's mailbox allocates a block for 31 messages. The rest is left for what happens once, such as timers.
+        assert!(allocated.count_total <= RECORDS / 31 + 40, "{allocated:?}");
+    });
+}
+
+#[test]
 fn records_linger_until_the_time_is_over_a_flush_a_full_buffer_or_the_end_of_the_producer() {
     with_topic("linger", |engine| {
         let open =

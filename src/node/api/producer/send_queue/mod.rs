@@ -15,7 +15,8 @@ use highwater_shards::ids::{LeaderEpoch, ProducerEpoch, Sequence};
 use highwater_shards::mail::{Appended, PartitionError};
 use highwater_shards::time::Instant;
 
-use super::delivery::{BatchTicket, Delivery, Hold, Woken};
+use super::delivery::{BatchTicket, Delivery, Hold, RecordTicket, Woken};
+use super::spares::Spares;
 use crate::api::coalescing::CoalescingWindow;
 use crate::api::handle_env::ProducerIdAndEpoch;
 use crate::api::record::Record;
@@ -50,6 +51,24 @@ impl Default for SendOptions {
             codec: Compression::None,
             is_idempotent: true,
         }
+    }
+}
+
+/// A record as the program hands it over.
+pub(super) struct PublishCall<'a> {
+    pub record: &'a Record<'a>,
+    /// How much of the producer's buffer it takes.
+    pub bytes: usize,
+    /// When its timeout begins.
+    pub at: Instant,
+    /// Its timestamp, unless it has one.
+    pub wall_ms: i64,
+}
+
+impl<'a> PublishCall<'a> {
+    #[inline]
+    pub fn new(record: &'a Record<'a>, at: Instant, wall_ms: i64) -> Self {
+        Self { record, bytes: record.bytes(), at, wall_ms }
     }
 }
 
@@ -102,6 +121,8 @@ pub(super) struct PartitionSendQueue {
     topic: Arc<str>,
     index: u32,
     options: SendOptions,
+    /// The sum of linger and timeout.
+    patience_ns: u64,
     /// The topic's limit as the metadata has it, and the size up to which records are added to a batch.
     limit: usize,
     batch_bytes_max: usize,
@@ -144,6 +165,8 @@ pub(super) struct EndedRecords {
     pub failed: u64,
     pub error: Option<Error>,
     pub woken: Woken,
+    /// The tickets and the bytes of acknowledged batches.
+    pub spent: Vec<(Arc<BatchTicket>, Bytes)>,
 }
 
 impl PartitionSendQueue {
@@ -152,6 +175,7 @@ impl PartitionSendQueue {
             topic: Arc::clone(topic),
             index,
             options,
+            patience_ns: (options.linger + options.timeout).as_nanos() as u64,
             limit: 0,
             batch_bytes_max: 0,
             open: VecDeque::new(),
@@ -192,34 +216,43 @@ impl PartitionSendQueue {
         self.identity.get_or_insert(identity);
     }
 
-    /// Adds a record whose call was at `called`. Returns its delivery, and whether it has begun a batch.
-    pub fn push(&mut self, record: &Record<'_>, called: Instant, now_ms: i64) -> (Delivery, bool) {
-        let (len, SendOptions { timeout, linger, .. }) = (record.bytes(), self.options);
-        let fits = |last: &OpenBatch| {
-            last.writer.bytes() + len <= self.batch_bytes_max && called <= last.takes_until
+    /// Adds a record. Returns its ticket, and whether it has begun a batch.
+    #[inline]
+    pub fn push(&mut self, call: &PublishCall<'_>, spares: &mut Spares) -> (RecordTicket, bool) {
+        let is_new = match self.open.back() {
+            Some(last) => {
+                last.writer.bytes() + call.bytes > self.batch_bytes_max || call.at > last.takes_until
+            }
+            None => true,
         };
-        let is_new = !self.open.back().is_some_and(fits);
         if is_new {
-            // A batch tends to be about as large as the one before it, and growing it would copy its records again.
-            let before = self.open.back().map_or(self.usual_bytes, |last| last.writer.bytes());
-            self.open.push_back(OpenBatch {
-                batch: Batch::new(BatchTicket::new(self.index, &self.hold), called),
-                writer: BatchWriter::with_capacity(
-                    (len + before + before / 2).min(self.batch_bytes_max.max(len)),
-                ),
-                takes_until: called + linger + timeout / 32,
-            });
-            self.lingers_until = (!linger.is_zero()).then(|| called + linger);
+            self.begin_batch(call, spares);
         }
         let OpenBatch { batch, writer, .. } = self.open.back_mut().expect("there is one now");
-        let delivery = Delivery::new(&batch.ticket, writer.records());
-        batch.buffered_bytes += len;
+        let ticket = RecordTicket { batch: Arc::clone(&batch.ticket), index: batch.records };
+        batch.buffered_bytes += call.bytes;
         batch.records += 1;
-        self.buffered_bytes += len;
-        let deadline = (called + linger + timeout).since(Instant::ZERO).saturating_sub(self.throttled);
-        batch.deadline = Instant::ZERO + deadline;
-        record.write(writer, now_ms);
-        (delivery, is_new)
+        self.buffered_bytes += call.bytes;
+        let deadline_ns =
+            (call.at.as_nanos() + self.patience_ns).saturating_sub(self.throttled.as_nanos() as u64);
+        // Threads read the clock before they take the lock, so their calls may come out of order.
+        batch.deadline = batch.deadline.max(Instant::from_nanos(deadline_ns));
+        call.record.write(writer, call.wall_ms);
+        (ticket, is_new)
+    }
+
+    #[inline(never)]
+    fn begin_batch(&mut self, call: &PublishCall<'_>, spares: &mut Spares) {
+        let SendOptions { timeout, linger, .. } = self.options;
+        // A batch tends to be about as large as the one before it, and growing it would copy its records again.
+        let before = self.open.back().map_or(self.usual_bytes, |last| last.writer.bytes());
+        let expected = (call.bytes + before + before / 2).min(self.batch_bytes_max.max(call.bytes));
+        self.open.push_back(OpenBatch {
+            batch: Batch::new(spares.ticket(self.index, &self.hold), Instant::ZERO),
+            writer: BatchWriter::in_buffer(spares.buffer(batch::HEADER_BYTES + expected)),
+            takes_until: call.at + linger + timeout / 32,
+        });
+        self.lingers_until = (!linger.is_zero()).then(|| call.at + linger);
     }
 
     /// Lets the newest batch go without waiting for more records. Returns whether it may have waited.
@@ -240,6 +273,7 @@ impl PartitionSendQueue {
         self.open.is_empty() && self.sealed.is_empty()
     }
 
+    #[inline]
     pub fn is_stalled(&self, now: Instant) -> bool {
         self.is_offline || (!self.sealed.is_empty() && self.moved_at + STALLED_AFTER <= now)
     }
@@ -342,7 +376,8 @@ impl PartitionSendQueue {
     /// Decides about refused batches, once all attempts are answered.
     fn settle(&mut self, now: Instant) {
         while self.sealed.front().is_some_and(|first| first.stage == Stage::Acknowledged) {
-            self.sealed.pop_front();
+            let first = self.sealed.pop_front().expect("there is one");
+            self.ended.spent.push((first.batch.ticket, first.bytes));
         }
         if self.has_in_flight() {
             return;

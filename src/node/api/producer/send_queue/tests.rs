@@ -28,7 +28,7 @@ impl Rig {
     }
 
     fn push(&mut self) -> Delivery {
-        self.queue.push(&Record::new("x"), self.now, 5).0
+        push(&mut self.queue, &Record::new("x"), self.now).0
     }
 
     fn send(&mut self) -> Delivery {
@@ -66,6 +66,11 @@ impl Rig {
     }
 }
 
+fn push(queue: &mut PartitionSendQueue, record: &Record<'_>, now: Instant) -> (Delivery, bool) {
+    let (ticket, is_new) = queue.push(&PublishCall::new(record, now, 5), &mut Spares::default());
+    (ticket.into_delivery(), is_new)
+}
+
 fn outcome(mut delivery: Delivery) -> Option<Result<u64, Outcome>> {
     Some(delivery.wait_for(Duration::ZERO)?.map(|placed| placed.offset).map_err(|error| error.outcome()))
 }
@@ -86,6 +91,31 @@ fn one_batch_is_in_flight_until_this_leader_knows_the_producer_and_then_five() {
     assert_eq!(second.map(outcome), [Some(Ok(41)), Some(Ok(42))]);
     rig.leader = LeaderEpoch(2);
     assert_eq!(rig.sent(), []);
+}
+
+#[test]
+fn from_its_call_to_its_outcome_a_record_allocates_nothing() {
+    let (mut rig, mut spares) = (Rig::known(), Spares::new(1 << 20));
+    let mut offset = 1;
+    let mut round = |records: u64| {
+        let (record, mut last) = (Record::new(&[7; 100]).key("key"), None);
+        for _ in 0..records {
+            last =
+                Some(rig.queue.push(&PublishCall::new(&record, rig.now, 5), &mut spares).0.into_published());
+        }
+        let (mut last, attempt) = (last.unwrap(), rig.queue.poll_send(rig.now, LEADER).unwrap().0);
+        assert!(last.wait_for(Duration::from_nanos(1)).is_none());
+        rig.ack(attempt, offset);
+        let mut woken = Woken::default();
+        woken.append(&mut rig.queue.ended.woken);
+        rig.queue.ended.spent.drain(..).for_each(|(ticket, bytes)| spares.keep(ticket, bytes));
+        woken.wake();
+        offset += records;
+        assert_eq!(last.wait().unwrap().offset, offset - 1);
+    };
+    let mut rounds = || [1, 1, 1, 6, 6, 1, 3].into_iter().cycle().take(70).for_each(&mut round);
+    rounds();
+    assert_eq!(allocation_counter::measure(rounds).count_total, 0);
 }
 
 #[test]
@@ -120,7 +150,7 @@ fn a_wait_for_a_record_of_another_partition_ends_the_hold() {
     rig.push();
     assert!(rig.queue.holds(rig.now));
     let mut other = PartitionSendQueue::new(&"t".into(), 4, SendOptions::default(), &rig.queue.hold);
-    assert!(other.push(&Record::new("x"), rig.now, 5).0.wait_for(Duration::ZERO).is_none());
+    assert!(push(&mut other, &Record::new("x"), rig.now).0.wait_for(Duration::ZERO).is_none());
     assert_eq!(releases.try_iter().count(), 1);
 }
 
@@ -219,7 +249,7 @@ fn a_refused_batch_does_not_take_the_next_one_with_it() {
 #[test]
 fn a_batch_that_the_leader_finds_too_large_is_split() {
     let mut rig = Rig::new(SendOptions::default());
-    let deliveries = Vec::from_iter((0..4).map(|_| rig.queue.push(&Record::new(&[7; 200]), rig.now, 5).0));
+    let deliveries = Vec::from_iter((0..4).map(|_| push(&mut rig.queue, &Record::new(&[7; 200]), rig.now).0));
     assert_eq!(rig.sent(), [(0, 0, 4)]);
     rig.refuse(1, PartitionError::BatchTooLarge);
     let mut attempt = 2;
@@ -255,7 +285,7 @@ fn a_batch_lingers_until_its_own_time_or_until_it_is_full() {
     rig.pass(ms(3));
     rig.push();
     assert_eq!(rig.sent(), []);
-    assert!(rig.queue.push(&Record::new(&[0; 900]), rig.now, 5).1, "the first batch is full");
+    assert!(push(&mut rig.queue, &Record::new(&[0; 900]), rig.now).1, "the first batch is full");
     assert_eq!(rig.sent(), [(0, 0, 2)]);
     rig.ack(1, 0);
     assert_eq!((rig.sent(), rig.queue.poll_timeout(rig.now)), (vec![], Some(Instant::ZERO + ms(8))));
