@@ -21,6 +21,9 @@ pub struct EmbeddedArgs {
     /// Closed loop: records that are not acknowledged yet. Some thousands give the highest rate
     #[arg(long, short = 'w', default_value_t = 1, conflicts_with = "rate", value_parser = value_parser!(u32).range(1..))]
     pub in_flight: u32,
+    /// Closed loop: threads that share the producer, each with --in-flight records
+    #[arg(long, default_value_t = 1, conflicts_with_all = ["rate", "rival", "publisher_core"], value_parser = value_parser!(u16).range(1..=256))]
+    pub threads: u16,
     /// Also measure the time until these have a record, comma-separated. They read at the same time
     #[arg(long, value_enum, value_delimiter = ',')]
     pub reader: Vec<ReaderKind>,

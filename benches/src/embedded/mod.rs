@@ -89,17 +89,19 @@ fn take_turn(args: &EmbeddedArgs, cluster: &BenchCluster, client: ClientKind) ->
     let window_ns = start_ns..start_ns + args.duration.as_nanos() as u64;
     readers.iter().for_each(|reader| reader.tally().window_ns = window_ns.clone());
     let (acknowledged, new_leader_ns) = std::thread::scope(|scope| {
-        let publisher = scope.spawn(|| {
+        let publish = || {
             pin_thread(args.publisher_core)?;
-            TimedPublisher::run(
-                &producer,
-                args,
-                window_ns,
-                args.fault.map(|fault| move || cluster.inflict(fault)),
-            )
-        });
-        let new_leader_ns = args.fault.and_then(|_| await_new_leader(cluster, || publisher.is_finished()));
-        anyhow::Ok((publisher.join().map_err(|_| anyhow!("the publisher has panicked"))??, new_leader_ns))
+            let fault = args.fault.map(|fault| move || cluster.inflict(fault));
+            TimedPublisher::run(&producer, args, window_ns.clone(), fault)
+        };
+        let publishers = Vec::from_iter((0..args.threads).map(|_| scope.spawn(publish)));
+        let new_leader_ns =
+            args.fault.and_then(|_| await_new_leader(cluster, || publishers[0].is_finished()));
+        let mut all = LatencyTally::new(window_ns.clone());
+        for publisher in publishers {
+            all = all.merge(publisher.join().map_err(|_| anyhow!("a publisher has panicked"))??);
+        }
+        anyhow::Ok((all, new_leader_ns))
     })?;
     until("the readers to get the last record", || have_reached(acknowledged.due_ns_max.unwrap_or(0)))?;
 

@@ -15,6 +15,9 @@ use crate::load::schedule::OpenLoopSchedule;
 const SPIN_NS: u64 = 100_000;
 /// An open loop gives up when its calls are this far behind the schedule.
 const BEHIND_MAX: Duration = Duration::from_secs(30);
+/// A closed loop reads the clock once for so many records at most, and at least 64 times while its window turns over.
+/// So the clock does not limit a high rate, and a latency is off by about a 64th at most.
+const RECORDS_PER_READING_MAX: usize = 16;
 
 pub struct TimedPublisher<'a> {
     producer: &'a Producer,
@@ -22,6 +25,8 @@ pub struct TimedPublisher<'a> {
     /// The records that are not acknowledged yet, with their due times.
     in_flight: VecDeque<(u64, Delivery)>,
     acknowledged: LatencyTally,
+    /// The last reading of the clock.
+    read_ns: u64,
 }
 
 impl<'a> TimedPublisher<'a> {
@@ -36,8 +41,8 @@ impl<'a> TimedPublisher<'a> {
         // With the kernel's default timer slack, records would be published up to 50 us late.
         let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
         let (end_ns, acknowledged) = (window_ns.end, LatencyTally::new(window_ns));
-        let mut this =
-            Self { producer, value: vec![7; args.record_size], in_flight: VecDeque::new(), acknowledged };
+        let (value, in_flight) = (vec![7; args.record_size], VecDeque::new());
+        let mut this = Self { producer, value, in_flight, acknowledged, read_ns: now_ns() };
         match args.rate {
             Some(rate) => {
                 let schedule = OpenLoopSchedule::new(rate, 1, 1, 0).starting_at(now_ns());
@@ -49,20 +54,37 @@ impl<'a> TimedPublisher<'a> {
                     this.publish(due_ns)?;
                 }
             }
-            None => {
-                while let Some(now_ns) = Some(now_ns()).filter(|now_ns| *now_ns < end_ns) {
-                    if this.in_flight.len() < args.in_flight as usize {
-                        this.publish(now_ns)?;
-                    } else {
-                        this.take_acknowledgement(SLICE)?;
-                    }
-                }
-            }
+            None => this.keep_in_flight(args.in_flight as usize, end_ns)?,
         }
         while !this.in_flight.is_empty() {
             this.take_acknowledgement(SLICE)?;
         }
         Ok(this.acknowledged)
+    }
+
+    /// Publishes a record for each one that is acknowledged. One reading of the clock serves both.
+    fn keep_in_flight(&mut self, window: usize, end_ns: u64) -> Result<()> {
+        let (per_reading, mut since_reading) = ((window / 64).clamp(1, RECORDS_PER_READING_MAX), 0);
+        while self.read_ns < end_ns {
+            if self.in_flight.len() < window {
+                self.publish(self.read_ns)?;
+                since_reading += 1;
+            }
+            let is_reading_due = since_reading >= per_reading;
+            if self.in_flight.len() < window {
+                if is_reading_due {
+                    (self.read_ns, since_reading) = (now_ns(), 0);
+                }
+            } else if !is_reading_due && let Some(due_ns) = self.pop_acknowledged(Duration::ZERO)? {
+                self.acknowledged.record(due_ns, self.read_ns);
+            } else {
+                if !self.take_acknowledgement(SLICE)? {
+                    self.read_ns = now_ns();
+                }
+                since_reading = 0;
+            }
+        }
+        Ok(())
     }
 
     fn publish(&mut self, due_ns: u64) -> Result<()> {
@@ -96,14 +118,22 @@ impl<'a> TimedPublisher<'a> {
     /// Waits up to `time` for the oldest record in flight. Returns whether it was acknowledged.
     fn take_acknowledgement(&mut self, time: Duration) -> Result<bool> {
         check_signals()?;
-        let Some((due_ns, delivery)) = self.in_flight.front_mut() else {
+        if self.in_flight.is_empty() {
             std::thread::sleep(time);
-            return Ok(false);
-        };
-        let Some(outcome) = delivery.wait_for(time) else { return Ok(false) };
-        outcome.context("a record has failed")?;
-        self.acknowledged.record(*due_ns, now_ns());
-        self.in_flight.pop_front();
+        }
+        let Some(due_ns) = self.pop_acknowledged(time)? else { return Ok(false) };
+        self.read_ns = now_ns();
+        self.acknowledged.record(due_ns, self.read_ns);
         Ok(true)
+    }
+
+    /// Returns when the oldest record in flight was due, if it is acknowledged within `time`.
+    fn pop_acknowledged(&mut self, time: Duration) -> Result<Option<u64>> {
+        let Some(outcome) = self.in_flight.front_mut().and_then(|(_, delivery)| delivery.wait_for(time))
+        else {
+            return Ok(None);
+        };
+        outcome.context("a record has failed")?;
+        Ok(self.in_flight.pop_front().map(|(due_ns, _)| due_ns))
     }
 }

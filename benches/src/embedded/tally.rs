@@ -45,6 +45,15 @@ impl LatencyTally {
         self.due_ns_max = self.due_ns_max.max(Some(due_ns));
     }
 
+    /// Adds the tally of another thread, which has the same window.
+    pub fn merge(mut self, other: Self) -> Self {
+        self.latencies.add(other.latencies).expect("both have the same range");
+        self.arrivals += other.arrivals;
+        self.due_ns_max = self.due_ns_max.max(other.due_ns_max);
+        self.first_arrival_ns = self.first_arrival_ns.into_iter().chain(other.first_arrival_ns).min();
+        self
+    }
+
     pub fn row(&self, name: String, record_bytes: usize) -> FloorRow {
         let rate = self.arrivals as f64 * 1e9 / (self.window_ns.end - self.window_ns.start) as f64;
         let row = FloorRow::new(name, rate, rate * record_bytes as f64);
@@ -68,5 +77,9 @@ mod tests {
         assert_eq!(row.per_second, 200.0);
         assert_eq!(row.p50_us.map(|us| (us / 1e4).round()), Some(80.0));
         assert_eq!(tally.first_arrival_ns, Some(1000 * MS));
+        let mut other = LatencyTally::new(tally.window_ns.clone());
+        other.record(1500 * MS, 1501 * MS);
+        let both = other.merge(tally);
+        assert_eq!((both.row(String::new(), 1).per_second, both.latencies.len()), (201.0, 1001));
     }
 }
