@@ -12,7 +12,7 @@
     benches/beside.py plain                 TLS for clients (one node) and between nodes (three) beside none; needs openssl
 
 Prints one Markdown row of medians for each load. All brokers listen on loopback, and their data is deleted at the end.
-The status is 1 if a run failed or a load was left out.
+The status is 1 if a run failed, a load was left out, or --write refused figures.
 """
 
 import argparse
@@ -21,7 +21,6 @@ import itertools
 import math
 import re
 import resource
-import shutil
 import signal
 import subprocess
 import sys
@@ -91,9 +90,9 @@ def parse() -> argparse.Namespace:
     add("--baseline", type=Path, help="a second highwater binary to measure")
     add("--baseline-ledger", type=Path, help="its ledger (default: examples/ledger beside it)")
     add("--brokers", nargs="+", choices=run.ALL, help="measure only these")
-    add("--results", type=Path, help="where runs are saved (default: target/figures.json, and figures-trial.json for runs under 5s)")
+    add("--results", type=Path, help="where runs are saved (default: target/figures.json, and figures-trial.json for runs under 30s)")
     add("--add", action="store_true", help="add rounds to the saved ones instead of replacing those of the chosen sections")
-    add("--write", action="store_true", help="write all saved figures into README.md and docs/")
+    add("--write", action="store_true", help="write all saved figures into README.md and docs/, if each has three rounds of 30s; else into target/smoke")
     add("--commit", help="the commit that the binaries were built from (default: HEAD)")
     options = parser.parse_args()
     has_sections = options.other in WITH_SECTIONS
@@ -182,7 +181,7 @@ def restore(setting: Setting, options: argparse.Namespace, file: Path) -> Result
         saved = Results.read(file)
         if origin in (None, saved.origin):
             return saved
-    if not origin or options.add:
+    if not origin or (options.add and file.exists()):
         raise SystemExit(f"{file} has no runs of this binary, on this machine and with these options")
     if file.exists():
         aside = file.rename(file.with_suffix(f".{int(time.time())}.json"))
@@ -191,31 +190,25 @@ def restore(setting: Setting, options: argparse.Namespace, file: Path) -> Result
 
 
 def publish(setting: Setting, options: argparse.Namespace) -> bool:
-    """Measures the sections and prints or writes the page, even after an interruption. Returns whether all were measured."""
+    """Measures the sections and prints or writes the page, even after an interruption. Returns whether all went as asked."""
     chosen = [name for name in run.SECTIONS if re.search(options.only, name)]
     plan = plan_of(options, [name for name in chosen if options.omb or not name.startswith("omb")])
     if not plan.sections:
         raise SystemExit(f"--only matches none of {', '.join(run.SECTIONS)}; the first three need --omb")
     if setting.rounds and plan.sections != chosen:
         print("Without --omb, the OpenMessaging Benchmark is left out", file=sys.stderr)
-    is_short = setting.is_trial or min(setting.seconds, *plan.soak_seconds.values()) < PUBLISHED_SECONDS_MIN
+    soaks = plan.soak_seconds.values() if "soak" in plan.sections else ()
+    is_short = setting.is_trial or min([setting.seconds, *soaks]) < PUBLISHED_SECONDS_MIN
     file = options.results or TARGET / ("figures-trial.json" if is_short else "figures.json")
-    results, root = restore(setting, options, file), ROOT
-    if options.write:
-        for name in (text.README, text.PAGE):
-            text.around(root / name)
-        if is_short or results.origin.is_trial or results.origin.seconds < PUBLISHED_SECONDS_MIN:
-            root = TARGET / "smoke"
-            print(f"These runs are too short to publish, so the pages go to {root}", file=sys.stderr)
-            (root / "docs").mkdir(parents=True, exist_ok=True)
-            for name in (text.README, text.PAGE):
-                shutil.copyfile(ROOT / name, root / name)
+    results = restore(setting, options, file)
+    for name in (text.README, text.PAGE) if options.write else ():
+        text.around(ROOT / name)
     try:
-        return not setting.rounds or run.compare(setting, plan, results, file)
+        is_complete = not setting.rounds or run.compare(setting, plan, results, file)
     finally:
-        if options.write and results.runs:
-            text.write(root, results)
+        is_refused = bool(options.write and results.runs) and not text.publish(ROOT, TARGET / "smoke", results)
         print(text.report(results))
+    return is_complete and (setting.is_trial or not is_refused)
 
 
 def main() -> int:

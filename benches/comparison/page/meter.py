@@ -18,6 +18,7 @@ from .results import COMPILER_CORES_MAX
 Measured = Iterator[tuple[str, Sample]]
 RECORD_BYTES, MIB = 1024, 2**20
 WARM_STEP_SECONDS = 3.0
+REST_SECONDS = 30.0
 
 
 def retention(segment_mib: int, kept_mib: int) -> list[str]:
@@ -45,6 +46,13 @@ def warm_up(brokers: Brokers, step: Callable[[float], object], seconds_max: floa
         used = max(read() - earlier for read, earlier in zip(compilers, before, strict=True))
         if used < COMPILER_CORES_MAX * (time.monotonic() - began) or time.monotonic() > deadline:
             return
+
+
+def rest(brokers: Brokers, pass_time: Callable[[float], object] = time.sleep) -> None:
+    """Gives each broker, and the disk, the same time to finish what a fill has left. A warm-up would give a JVM more."""
+    brokers.sync()
+    if not brokers.setting.is_trial:
+        pass_time(max(min(REST_SECONDS, brokers.setting.seconds_left()), 1))
 
 
 def counters(brokers: Brokers, topic: str) -> Sample:

@@ -18,7 +18,7 @@ from ..brokers import (
 )
 from ..rounds import Sample
 from ..setting import RunError, Setting
-from .meter import Measured, create, deleted_records, metered, retention, warm_up
+from .meter import Measured, create, deleted_records, metered, rest, retention, warm_up
 from .results import is_held
 
 SOURCE = Path(__file__).resolve().parents[2] / "omb"
@@ -108,16 +108,19 @@ class Worker:
     def ladder(self, brokers: Brokers, rates: Sequence[int]) -> Measured:
         """Raises the rate until it is not held, and then sends without a limit."""
         with self.opened(brokers, "replicated", 16, kept_mib=128) as topic:
+            # The JVMs warm up before the fill, so that the first step follows it equally late on both brokers.
+            self.warm_up(brokers, FIXED_RATE, 90)
             self.ask("rate", self.setting.scaled(FILL_RATE))
             for _ in range(0 if self.setting.is_trial else 30):
                 self.ask("measure", 2)
                 if deleted_records(brokers, topic):
                     break
             self.catch_up()
-            self.warm_up(brokers, FIXED_RATE, 90)
+            self.ask("rate", self.setting.scaled(FIXED_RATE))
+            rest(brokers, lambda seconds: self.ask("measure", seconds))
             highest: Sample = {"rate": 0, "at least": True}
             for rate in rates:
-                sample = self.measure(brokers, topic, rate, 8)
+                sample = self.measure(brokers, topic, rate, 0 if rate == rates[0] else 8)
                 yield str(rate), sample
                 if not is_held(sample):
                     highest["at least"] = False

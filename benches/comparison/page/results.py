@@ -2,6 +2,7 @@
 
 import json
 import statistics
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -11,7 +12,8 @@ from ..rounds import Sample
 OURS, KAFKA, BASELINE, MACHINE = "highwater", "kafka", "baseline", "machine"
 # The load of a run that stands for a failure of its section.
 FAILED = "failed"
-PUBLISHED_SECONDS_MIN = 5
+# In a shorter run, a few stalls decide the p99. Fewer rounds have no median that one bad round cannot move.
+PUBLISHED_SECONDS_MIN, PUBLISHED_ROUNDS_MIN = 30, 3
 HELD_SHARE = 0.98
 BEHIND_SECONDS_MAX = 1
 # A JIT compiler has settled when it takes less than this part of a core.
@@ -89,6 +91,22 @@ class Results:
 
     def forget(self, section: str, broker: str) -> None:
         self.runs = [run for run in self.runs if (run.section, run.broker) != (section, broker)]
+
+    def rounds(self, section: str, broker: str) -> int:
+        """Returns how many rounds have measured all loads of a section. A ladder may end at another step in each round."""
+        loads = Counter(run.load for run in self.runs if (run.section, run.broker) == (section, broker))
+        return min((count for load, count in loads.items() if load != FAILED and not load.isdigit()), default=0)
+
+    def objections(self) -> list[str]:
+        """Returns why these results may not be published, if there is a reason."""
+        soaks = [run.sample["seconds"] for run in self.runs if run.section == "soak" and "seconds" in run.sample]
+        found = ["warm-ups were cut short"] if self.origin.is_trial else []
+        if (seconds := round(min([self.origin.seconds, *soaks]), 1)) < PUBLISHED_SECONDS_MIN:
+            found.append(f"runs last {seconds:g} s and need {PUBLISHED_SECONDS_MIN} s")
+        for section, broker in dict.fromkeys((run.section, run.broker) for run in self.runs if run.broker != BASELINE and run.load != FAILED):
+            if (rounds := self.rounds(section, broker)) < PUBLISHED_ROUNDS_MIN:
+                found.append(f"`{section}` has {rounds} of {PUBLISHED_ROUNDS_MIN} rounds on {broker}; --add measures more")
+        return found
 
     def ladder(self) -> list[int]:
         """Returns the rates of the OpenMessaging Benchmark that any broker was offered."""

@@ -164,15 +164,21 @@ class Comparison:
         return self.on_one_node(broker, single[section]) if section in single else others[section]()
 
 
-def compare(setting: Setting, plan: Plan, results: Results, file: Path) -> bool:
-    """Returns whether everything was measured. A failure costs the rest of one broker's section."""
-    steps = [
+def schedule(rounds: int, plan: Plan, results: Results) -> list[tuple[int, str, str]]:
+    """Returns the round, the section and the broker of each step. The brokers take turns at going first, also in added rounds."""
+    saved = {section: max(results.rounds(section, broker) for broker in SECTIONS[section]) * plan.is_adding for section in plan.sections}
+    return [
         (turn, section, broker)
-        for turn in range(setting.rounds)
+        for turn in range(rounds)
         for section in plan.sections
-        for broker in SECTIONS[section][:: -1 if turn % 2 else 1]
+        for broker in SECTIONS[section][:: -1 if (saved[section] + turn) % 2 else 1]
         if broker in (*plan.brokers, MACHINE)
     ]
+
+
+def compare(setting: Setting, plan: Plan, results: Results, file: Path) -> bool:
+    """Returns whether everything was measured. A failure costs the rest of one broker's section."""
+    steps = schedule(setting.rounds, plan, results)
     is_complete = True
     with contextlib.closing(Comparison(setting, plan)) as comparison:
         for turn, section, broker in steps:

@@ -18,7 +18,7 @@ from ..loads import BULK, READ_RECORDS, SMALL_BATCHES
 from ..rounds import Sample, sample_of
 from ..setting import RunError, Setting
 from . import meter
-from .meter import RECORD_BYTES, Client, Measured, create, retention, warm_up
+from .meter import RECORD_BYTES, Client, Measured, create, rest, retention, warm_up
 from .results import HELD_SHARE, is_held
 
 QUIET = "produce --record-size 200 --in-flight 256"
@@ -81,8 +81,11 @@ def soak_floor(setting: Setting, bulk_rate: int) -> Measured:
 
 
 def embedded(setting: Setting) -> Measured:
-    flags = [f"--topic-config={each}" for each in ("highwater.durability=replicated", *BULK_RETENTION)]
-    yield "", first_row(setting, "embedded", f"--dir={setting.folder}", f"--duration={setting.duration}", *flags, seconds=setting.seconds + 40)
+    many = ["--record-size=100", "--in-flight=65536"]
+    for name, durability, load in (("fsync", "fsync", []), ("rate fsync", "fsync", many), ("", "replicated", []), ("rate", "replicated", many)):
+        flags = [f"--topic-config={each}" for each in (f"highwater.durability={durability}", *BULK_RETENTION)]
+        flags += [f"--dir={setting.folder}", f"--duration={setting.duration}", *load]
+        yield name, first_row(setting, "embedded", *flags, seconds=setting.seconds + 40)
 
 
 def warm_clients(brokers: Brokers, clients: Sequence[Client]) -> None:
@@ -124,7 +127,7 @@ def fill_bulk_topic(brokers: Brokers, *keys: str) -> None:
     setting = brokers.setting
     create(brokers, "bulk", "replicated", [*BULK_RETENTION, *keys])
     setting.run(*brokers.bench(BULK, "bulk"), f"--records={setting.scaled(BULK_KEPT_RECORDS)}", "--warmup=0s", "--drain=30s")
-    brokers.sync()
+    rest(brokers)
 
 
 def bulk(brokers: Brokers, rate: int) -> Measured:
@@ -211,6 +214,7 @@ def history(brokers: Brokers, is_small: bool) -> Measured:
             "client limited": statistics.median_high(each["client limited"] for each in passes),
         } | {name: sum(each[name] for each in passes) for name in ("seconds", "errors")}
 
+    rest(brokers)
     warm_up(brokers, lambda _: read(0))
     brokers.sync()
     with meter.metered(brokers) as counted:

@@ -1,5 +1,6 @@
 """Turns the results into the tables of docs/benchmarks.md and README.md."""
 
+import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -28,7 +29,7 @@ BEGIN, END = "<!-- figures -->", "<!-- /figures -->"
 README, PAGE, PLOT = "README.md", "docs/benchmarks.md", "docs/benchmarks.svg"
 NAMES = {OURS: "Highwater", KAFKA: f"Kafka {KAFKA_VERSION.removesuffix('.0')}", BASELINE: "the baseline", MACHINE: "the bare machine"}
 LEGEND = """\
-The ratio says how many times better Highwater is, so below 1 it loses. A *floor* is the same work in a bare program. Records are acknowledged from memory unless a row says *flushed*:
+The ratio says how many times better Highwater is, so below 1 it loses. A *floor* is the same work in a bare program. *Flushed* is Highwater's default, `fsync`. The other rows acknowledge records from memory:
 
 | an acknowledged record survives | on Highwater | on Kafka |
 | --- | --- | --- |
@@ -90,7 +91,7 @@ def bench_rows(results: Results) -> list[Row]:
     tails = ("p99", "p99.9")
     return [
         Row("one in flight", "one-in-flight", "replicated", ("p50", "p99"), ("floors", "tcp")),
-        Row("one in flight, flushed", "one-in-flight", "fsync", ("p50", "p99"), ("floors", "disk")),
+        Row("one in flight, flushed", "one-in-flight", "fsync", ("p50", "p99"), ("floors", "disk"), is_headline=True),
         Row(f"bulk at {results.origin.bulk_rate:,}/s", "bulk", "held", ("p99",)),
         Row("bulk without a limit, 8 connections", "bulk", "unlimited", ("rate",), ("floors", "bulk")),
         Row("bulk without a limit, 1 connection", "bulk", "neighbour", ("rate",), ("floors", "bulk")),
@@ -104,10 +105,15 @@ def bench_rows(results: Results) -> list[Row]:
     ]
 
 
-EMBEDDED_ROW = Row("one in flight from a thread of the node's process", "embedded", "", ("p50", "p99"))
+EMBEDDED_ROWS = [
+    Row("one in flight, flushed", "embedded", "fsync", ("p50", "p99"), is_headline=True),
+    Row("one thread, records of 100 B, flushed", "embedded", "rate fsync", ("rate",), is_headline=True),
+    Row("one in flight", "embedded", "", ("p50", "p99"), is_headline=True),
+    Row("one thread, records of 100 B", "embedded", "rate", ("rate",), is_headline=True),
+]
 # Each with the load of its section that it is compared with.
 OWN_ROWS = [
-    (EMBEDDED_ROW, "none"),
+    *((replace(row, label=f"embedded: {row.label}"), "none") for row in EMBEDDED_ROWS),
     (Row("a new cluster's first 4 s, flushed, against later", "new-cluster", "first", ("p99",)), "later"),
     (Row("one call of a service in flight, against a record", "calls", "1 calls", ("p50",)), "1 records"),
     (Row("64 calls in flight, against 64 records", "calls", "64 calls", ("rate",)), "64 records"),
@@ -291,11 +297,12 @@ def report(results: Results) -> str:
 def headlines(results: Results) -> str:
     single = [replace(row, label=f"OpenMessaging, {row.label}") for row in omb_rows(results)] + bench_rows(results)
     rows = [
-        replace(EMBEDDED_ROW, label="**embedded**: one in flight", is_headline=True),
         *(replace(row, label=f"**three replicas**: {row.label}") for row in replica_rows()),
+        *(replace(row, label=f"**embedded**: {row.label}") for row in EMBEDDED_ROWS),
         *(replace(row, label=f"**one node**: {row.label}", floor=("", "")) for row in single),
     ]
-    shown = [row for row in rows if row.is_headline or row.is_lost(results)]
+    # The default durability comes first, since most users get that.
+    shown = sorted((row for row in rows if row.is_headline or row.is_lost(results)), key=lambda row: not row.label.endswith("flushed"))
     return paragraphs(
         f"Commit {results.origin.commit} on {results.origin.processor}, which the clients and all nodes share.\n{sampling(results)}",
         compared(results, shown, KAFKA, is_short=True),
@@ -313,10 +320,16 @@ def around(path: Path) -> tuple[str, str]:
     return before + BEGIN, END + after
 
 
-def write(root: Path, results: Results) -> None:
+def publish(root: Path, trial_root: Path, results: Results) -> bool:
+    """Writes the figures into the pages below `root` and returns true, or into copies below `trial_root` if they are too few."""
+    if objections := results.objections():
+        print(f"These figures may not be published, so the pages go to {trial_root}:", *objections, sep="\n- ", file=sys.stderr)
+    out = trial_root if objections else root
+    (out / PAGE).parent.mkdir(parents=True, exist_ok=True)
     results = Results(results.origin, [run for run in results.runs if run.broker != BASELINE])
     for name, figures in ((PAGE, page(results)), (README, headlines(results))):
         before, after = around(root / name)
-        (root / name).write_text(f"{before}\n\n{figures}\n\n{after}")
+        (out / name).write_text(f"{before}\n\n{figures}\n\n{after}")
     if results.ladder():
-        (root / PLOT).write_text(plot.draw(results, NAMES))
+        (out / PLOT).write_text(plot.draw(results, NAMES))
+    return not objections
