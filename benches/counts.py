@@ -220,7 +220,7 @@ def count_program(setting: Setting, program: Path, loads: Sequence[Load], option
                 costs = {load: cost | cluster.count(load, options.durability, options.records * load.weight) for load, cost in costs.items()}
         for load, cost in costs.items():
             cells = (number(round(max(cost.get(name, 0), 0), 3)) if has_names or name != "allocations" else "stripped" for name in FIGURES)
-            print(line(load.name, str(program), *cells), flush=True)
+            print(line(load.name, os.path.relpath(program), *cells), flush=True)
 
 
 def hide_auxv_prctl() -> None:

@@ -66,6 +66,45 @@ fn every_reader_is_measured_on_one_node() {
 }
 
 #[test]
+fn several_threads_share_a_producer() {
+    let flags = format!("--set {SMALL} --set cores.pin=false --threads 4 --in-flight 256 --reader consumer");
+    let rows = run("threads", &flags).unwrap();
+    assert_eq!(names_of_measured(&rows, "p50_us"), ["node: acknowledgement", "node: consumer"]);
+}
+
+#[test]
+fn the_tutorial_on_measuring_runs() {
+    let data = new_folder("tutorial");
+    let mut config = Config::new(data.join("node"));
+    (config.cores.shard_count, config.cores.pin) = (Some(1), Some(false));
+    let engine = Engine::start(config).unwrap();
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/measuring.md")).unwrap();
+    let script = String::from_iter(page.split("```").filter_map(|block| block.strip_prefix("sh run\n")));
+    assert!(script.contains("127.0.0.1:9092"), "{script}");
+    let script = script.replace("127.0.0.1:9092", &engine.addresses().clients.unwrap().to_string());
+    // The runs are brief and small, and their nodes leave the cores to other tests.
+    let brief = format!(
+        r#"highwater-bench() {{
+          case "$1 $2" in
+            floor*) "$PROGRAM" "$@" --duration 50ms ;;
+            produce*) "$PROGRAM" "$@" --duration 200ms --warmup 0s --drain 120s --timeout 120s ;;
+            "embedded --nodes") "$PROGRAM" "$@" --duration 200ms --warmup 0s --set {SMALL} --peer-set {SMALL} ;;
+            *) "$PROGRAM" "$@" --duration 200ms --warmup 0s --set {SMALL} --set cores.pin=false ;;
+          esac
+        }}"#
+    );
+    let mut shell = Command::new("bash");
+    shell.args(["-ec", &format!("{brief}\n{script}")]).env("PROGRAM", env!("CARGO_BIN_EXE_highwater-bench"));
+    let output = shell.current_dir(&data).output().unwrap();
+    let [printed, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(output.status.success(), "{printed}{errors}");
+    assert_eq!(printed.matches("in this process").count(), 4, "{printed}");
+    assert!(printed.contains("report.html"), "{printed}");
+    engine.stop().unwrap();
+    fs::remove_dir_all(data).unwrap();
+}
+
+#[test]
 fn a_remote_is_measured_in_a_running_cluster_and_leaves_no_topic() {
     let data = new_folder("running");
     let mut config = Config::new(&data);
