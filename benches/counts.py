@@ -109,7 +109,8 @@ class Meter(ABC):
 
 
 class Callgrind(Meter):
-    keys = ("cores.io=epoll",)
+    # Nodes run some 50 times slower, and must not take each other for dead.
+    keys = ("cores.io=epoll", "cluster.raft.election_timeout_ms=5000")
 
     def prefix(self, stem: Path, is_counting: bool) -> list[str]:
         flags = f"--quiet --tool=callgrind --fair-sched=yes --compress-strings=no --instr-atstart={'yes' if is_counting else 'no'}"
@@ -215,10 +216,16 @@ def count_program(setting: Setting, program: Path, loads: Sequence[Load], option
             with contextlib.ExitStack() as stack:
                 stack.callback(cluster.stop)
                 cluster.start()
-                for process in cluster.processes.values():
-                    meter.begin(process.pid)
-                costs = {load: cost | cluster.count(load, options.durability, options.records * load.weight) for load, cost in costs.items()}
+                try:
+                    for process in cluster.processes.values():
+                        meter.begin(process.pid)
+                    costs = {load: cost | cluster.count(load, options.durability, options.records * load.weight) for load, cost in costs.items()}
+                except RunError as error:
+                    logs = (f"node {node}, status {each.poll()}:\n{(cluster.home / f'{node}.log').read_text()[-1000:]}" for node, each in cluster.processes.items())
+                    raise RunError("\n".join([str(error), *logs])) from None
         for load, cost in costs.items():
+            if cost["instructions"] <= 0:
+                raise RunError(f"{load.name}: the nodes' other work hides that of the records; raise --records or --seconds, or use a quieter machine")
             cells = (number(round(max(cost.get(name, 0), 0), 3)) if has_names or name != "allocations" else "stripped" for name in FIGURES)
             print(line(load.name, os.path.relpath(program), *cells), flush=True)
 
