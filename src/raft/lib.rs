@@ -17,6 +17,7 @@ mod applied_state;
 mod candidacy;
 mod cold_start;
 mod convert;
+mod display;
 mod diverged;
 mod heartbeat;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -15,7 +15,7 @@ use highwater_shards::ids::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::types::{LogEntry, LogId, Payload, TypeConfig, Vote, display_as_debug};
+use super::types::{LogEntry, LogId, Payload, TypeConfig, Vote};
 use highwater_metadata::envelope::{self, EnvelopeError, Schema};
 
 /// Call kind of AppendEntries, from a leader to a follower.
@@ -110,6 +110,41 @@ impl AppendEntriesResponse {
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Conflict)
     }
+
+    /// Returns the entry up to which the member has the leader's log, for a request with the entries after `before`
+    /// and up to `last`. A conflict without `before` is one at the log's first entry.
+    pub fn into_stream_result(
+        self,
+        before: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Result<Option<LogId>, StreamAppendError> {
+        match self {
+            Self::Success => Ok(last),
+            Self::PartialSuccess(accepted) => Ok(accepted),
+            Self::Conflict => Err(StreamAppendError::Conflict(before.unwrap_or(LogId::new_term_index(0, 0)))),
+            Self::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
+        }
+    }
+}
+
+/// Why a member has not accepted an [`AppendEntriesRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum StreamAppendError {
+    /// The member lacks this entry.
+    Conflict(LogId),
+    /// The sender's leadership is stale. The field is the member's vote.
+    HigherVote(Vote),
+}
+
+impl From<Result<Option<LogId>, StreamAppendError>> for AppendEntriesResponse {
+    fn from(result: Result<Option<LogId>, StreamAppendError>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(StreamAppendError::Conflict(_)) => Self::Conflict,
+            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
 }
 
 /// A candidate's request for a vote or a pre-vote.
@@ -120,6 +155,7 @@ pub struct VoteRequest<C: MessageTypes = TypeConfig> {
     /// The last entry of the candidate's log.
     pub last_log_id: Option<LogId>,
     /// Whether the leader has asked for this election, so that its lease does not prevent it.
+    #[serde(default)]
     pub leadership_transfer: bool,
 }
 
@@ -216,9 +252,6 @@ pub enum TransferLeaderError<C: MessageTypes = TypeConfig> {
 }
 
 impl std::error::Error for TransferLeaderError {}
-
-display_as_debug!(AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse);
-display_as_debug!(TransferLeaderRequest, TransferLeaderError);
 
 impl Body for Chunk {
     const NAME: &'static str = "snapshot chunk";

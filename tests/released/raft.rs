@@ -153,3 +153,67 @@ fn snapshots_notices_and_proposals_keep_their_bytes() {
     is(ChunkAnswer::Working, &[&[5]]);
     is(OlderCopy { vote: vote(), acknowledged: id() }, &[VOTE, ID]);
 }
+
+#[test]
+fn results_and_signatures_keep_their_methods() {
+    type Answer = AppendEntriesResponse<TypeConfig>;
+    let result = |answer: Answer| answer.into_stream_result(Some(id()), None);
+    assert_eq!(
+        (result(Answer::Success), result(Answer::PartialSuccess(Some(id())))),
+        (Ok(None), Ok(Some(id())))
+    );
+    for (answer, text) in
+        [(Answer::Conflict, "Conflict(6.300)"), (Answer::HigherVote(vote()), "HigherVote(<T7-N2:Q>)")]
+    {
+        assert_eq!(result(answer.clone()).unwrap_err().to_string(), text);
+        assert_eq!(Answer::from(result(answer.clone())), answer);
+    }
+    is(result(Answer::Conflict).unwrap_err(), &[&[0], ID]);
+    let meta: SnapshotMeta = decoded(&[SOME, ID, SOME, &[1, 2, 0, 0, 0]]);
+    assert_eq!((meta.last_log_id(), meta.signature().last_log_id), (Some(&id()), Some(id())));
+    assert_eq!(meta.signature().last_membership_log_id, Some(Box::new(LogId::new_term_index(1, 2))));
+    is(meta.signature(), &[SOME, ID, SOME, &[1, 2, 0]]);
+}
+
+#[test]
+fn ids_and_entries_keep_their_operators() {
+    let (candidate, mut written) = (vote().leader_id, id().leader_id);
+    assert!(candidate > written);
+    *written += 1;
+    assert_eq!([candidate < written, written > candidate], [true; 2]);
+    assert_eq!([candidate == written, written == candidate], [false; 2]);
+    let entry = LogEntry { log_id: id(), payload: EntryPayload::Blank };
+    assert_eq!(entry.as_ref().log_id, id());
+    let text = EntryPayload::<u8, u64, Member>::Normal(1);
+    assert_eq!((text.type_str(), &*text.to_string()), ("Normal", "normal:1"));
+}
+
+#[test]
+fn memberships_and_messages_keep_their_text() {
+    let meta: SnapshotMeta = decoded(&[&[0], SOME, ID, &[1, 1, 1, 2, 1, 0, 0, 2, 0, 0, 0]]);
+    let members = format!("{{voters:[{{1:{0:?}}}], learners:[2:{0:?}]}}", Member::default());
+    assert_eq!(meta.to_string(), format!("{{last_log:None, last_membership: {{log_id:6.300, {members}}}}}"));
+    let blank = |index| LogEntry { log_id: LogId::new_term_index(1, index), payload: EntryPayload::Blank };
+    let entries = (0..6).map(blank).collect();
+    let append =
+        AppendEntriesRequest::<TypeConfig> { vote: vote(), prev_log_id: None, entries, leader_commit: None };
+    let refusal = decoded::<TransferLeaderResponse<TypeConfig>>(&[&[1, 1, 0, 0]]).unwrap_err();
+    let texts = [
+        append.to_string(),
+        AppendEntriesResponse::<TypeConfig>::HigherVote(vote()).to_string(),
+        VoteRequest::<TypeConfig>::new(vote(), Some(id())).to_string(),
+        VoteResponse::<TypeConfig>::new(vote(), None, true).to_string(),
+        TransferLeaderRequest::<TypeConfig>::new(vote(), 3, None).to_string(),
+        Box::<dyn std::error::Error + Send + Sync>::from(refusal).to_string(),
+    ];
+    let released = [
+        "vote=<T7-N2:Q>, prev_log_id=None, leader_commit=None, \
+         entries=[1.0:blank,1.1:blank,1.2:blank,1.3:blank,..,1.5:blank]",
+        "Higher vote, <T7-N2:Q>",
+        "{vote:<T7-N2:Q>, last_log:6.300, leadership_transfer:false}",
+        "{<T7-N2:Q>, last_log:None}",
+        "(from_leader=<T7-N2:Q>, to=3, last_log_id=None)",
+        "transfer leader rejected because log is not flushed; expected: None, actual: None",
+    ];
+    assert_eq!(texts, released);
+}

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 use std::fmt;
-use std::ops::Deref;
+use std::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,12 @@ impl Deref for CommittedLeaderId {
 
     fn deref(&self) -> &u64 {
         &self.term
+    }
+}
+
+impl DerefMut for CommittedLeaderId {
+    fn deref_mut(&mut self) -> &mut u64 {
+        &mut self.term
     }
 }
 
@@ -103,6 +109,31 @@ mod always_some {
 impl PartialOrd for LeaderId {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.term.cmp(&other.term)).filter(|order| order.is_ne() || self == other)
+    }
+}
+
+impl PartialEq<CommittedLeaderId> for LeaderId {
+    fn eq(&self, _: &CommittedLeaderId) -> bool {
+        false
+    }
+}
+
+impl PartialEq<LeaderId> for CommittedLeaderId {
+    fn eq(&self, _: &LeaderId) -> bool {
+        false
+    }
+}
+
+/// A term's candidates come before its leader.
+impl PartialOrd<CommittedLeaderId> for LeaderId {
+    fn partial_cmp(&self, leader: &CommittedLeaderId) -> Option<Ordering> {
+        Some(self.term.cmp(&leader.term).then(Ordering::Less))
+    }
+}
+
+impl PartialOrd<LeaderId> for CommittedLeaderId {
+    fn partial_cmp(&self, candidate: &LeaderId) -> Option<Ordering> {
+        candidate.partial_cmp(self).map(Ordering::reverse)
     }
 }
 

@@ -136,11 +136,41 @@ pub struct SnapshotMeta {
     pub last_membership: StoredMembership,
 }
 
+impl SnapshotMeta {
+    /// Returns the last log entry that the snapshot covers.
+    pub fn last_log_id(&self) -> Option<&LogId> {
+        self.last_log_id.as_ref()
+    }
+
+    /// Returns the log ids that tell this snapshot from others.
+    pub fn signature(&self) -> SnapshotSignature {
+        SnapshotSignature {
+            last_log_id: self.last_log_id,
+            last_membership_log_id: self.last_membership.log_id.map(Box::new),
+            snapshot_id: String::new(),
+        }
+    }
+}
+
+/// The log ids that identify a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SnapshotSignature {
+    /// The last log entry that the snapshot covers.
+    pub last_log_id: Option<LogId>,
+    /// The entry that set the snapshot's membership.
+    pub last_membership_log_id: Option<Box<LogId>>,
+    /// Always empty.
+    #[serde(default)]
+    snapshot_id: String,
+}
+
 #[derive(Serialize, Deserialize)]
 struct EncodedSnapshotMeta {
     last_log_id: Option<LogId>,
     last_membership: StoredMembership,
     /// Always empty.
+    #[serde(default)]
     snapshot_id: String,
 }
 

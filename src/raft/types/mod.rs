@@ -13,22 +13,8 @@ use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
 pub use self::ids::{CommittedLeaderId, LeaderId, LogId, Vote};
-pub use self::membership::{Member, Membership, SnapshotMeta, StoredMembership};
+pub use self::membership::{Member, Membership, SnapshotMeta, SnapshotSignature, StoredMembership};
 pub use highwater_metadata::image::DiskId;
-
-/// Implements `Display` as `Debug`, for types that released programs may print with either.
-macro_rules! display_as_debug {
-    ($($name:ty),*) => {$(
-        impl std::fmt::Display for $name {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                std::fmt::Debug::fmt(self, f)
-            }
-        }
-    )*};
-}
-pub(super) use display_as_debug;
-
-display_as_debug!(Membership, StoredMembership, SnapshotMeta);
 
 openraft::declare_raft_types!(
     /// The openraft type configuration for the cluster's single Raft group. It allows at most one leader per term, so
@@ -51,6 +37,12 @@ pub struct LogEntry {
     pub payload: EntryPayload,
 }
 
+impl AsRef<Self> for LogEntry {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
 impl fmt::Display for LogEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.log_id, self.payload)
@@ -68,7 +60,7 @@ pub enum EntryPayload<Data = Payload, Id: Ord = u64, Node = Member> {
     Membership(Membership<Id, Node>),
 }
 
-impl EntryPayload {
+impl<Data, Id: Ord, Node> EntryPayload<Data, Id, Node> {
     /// Returns the name of the variant.
     pub fn type_str(&self) -> &'static str {
         match self {
@@ -79,7 +71,7 @@ impl EntryPayload {
     }
 }
 
-impl fmt::Display for EntryPayload {
+impl<Data: fmt::Display> fmt::Display for EntryPayload<Data> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Blank => f.write_str("blank"),

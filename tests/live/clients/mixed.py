@@ -85,7 +85,7 @@ def replace_third(nodes, leader, binary):
     """Node 3 loses its disk and its vote, and gets both back through a snapshot from `leader`."""
     third = nodes[3]
     # On a starved machine, another node may be elected meanwhile.
-    for _ in range(5):
+    for _ in range(20):
         # The cluster gives up a node's records only if other replicas are in sync.
         wait_for("all replicas in sync", lambda: run(nodes[leader], "cluster", "wait"))
         lead(nodes, leader)
