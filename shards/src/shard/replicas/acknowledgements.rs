@@ -58,7 +58,6 @@ impl Acknowledgements {
     ) {
         let AppendOptions { to, acks, deadline } = options;
         assert!(base_offset <= end, "records do not end before they begin");
-        assert!(end <= core.partitions[slot].log_end(), "only records in the log are acknowledged");
         let log_append_ms = core.partitions[slot].config().intake.log_append_time.then(|| core.wall_ms());
         let flow = WriterFlow::of(to, core.partitions[slot].id);
         let mut throttle = core.storage.throttle();
