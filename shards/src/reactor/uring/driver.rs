@@ -192,6 +192,8 @@ impl<M: Machine> ShardDriver<M> {
     pub fn finish(&mut self, exit: ShardExit, report: impl FnOnce(ShardExit)) -> bool {
         match exit {
             ShardExit::Stopped => {
+                // The last turn's sends to peers go out before their sockets are shut down.
+                self.ring.enter(RingWait::No);
                 let clean = self.tear_down();
                 report(exit);
                 clean
