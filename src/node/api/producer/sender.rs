@@ -198,8 +198,8 @@ impl Sender {
 
     /// Enqueues a record, unless it would have to wait for room.
     pub fn try_push(&self, record: &Record<'_>) -> Option<RecordTicket> {
-        let call = self.call(record);
         self.with(|state| {
+            let call = self.call(record);
             let index = self.partition_of(state, &call);
             self.push_if_room(state, index, &call)
         })
@@ -207,8 +207,8 @@ impl Sender {
 
     /// Enqueues a record, or gives it a place in its partition's line.
     pub fn push(self: &Arc<Self>, record: &Record<'_>) -> Result<RecordTicket, Place<RecordTicket>> {
-        let call = self.call(record);
         self.with(|state| {
+            let call = self.call(record);
             let index = self.partition_of(state, &call);
             // A `Remote` may not have heard of a new partition yet.
             let is_unknown = self.env.remote.is_some() && index as usize >= state.queues.len();
@@ -221,7 +221,7 @@ impl Sender {
         })
     }
 
-    /// Does the part of a call that needs no lock.
+    /// Reads the clocks. That needs the lock, or the timestamps and deadlines of several threads would go backwards.
     #[inline(always)]
     fn call<'a>(&self, record: &'a Record<'a>) -> PublishCall<'a> {
         PublishCall::new(record, self.env.now(), self.env.wall_ms())

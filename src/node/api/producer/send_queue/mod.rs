@@ -235,8 +235,7 @@ impl PartitionSendQueue {
         self.buffered_bytes += call.bytes;
         let deadline_ns =
             (call.at.as_nanos() + self.patience_ns).saturating_sub(self.throttled.as_nanos() as u64);
-        // Threads read the clock before they take the lock, so their calls may come out of order.
-        batch.deadline = batch.deadline.max(Instant::from_nanos(deadline_ns));
+        batch.deadline = Instant::from_nanos(deadline_ns);
         call.record.write(writer, call.wall_ms);
         (ticket, is_new)
     }
