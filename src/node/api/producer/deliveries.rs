@@ -42,7 +42,7 @@ pub struct Deliveries<T> {
 
 impl<T> Unpin for Deliveries<T> {}
 
-/// Waits for one record of a batch, and yields the batch's key.
+/// Waits through one of its records until a batch ends or is split, and yields the batch's key.
 struct BatchWatch(Delivery, usize);
 
 impl Future for BatchWatch {
@@ -50,7 +50,8 @@ impl Future for BatchWatch {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<usize> {
         let Self(delivery, key) = self.get_mut();
-        Pin::new(delivery).poll(cx).map(|_| *key)
+        let has_ended = Pin::new(&mut *delivery).poll(cx).is_ready();
+        if has_ended || delivery.batch_key() != *key { Poll::Ready(*key) } else { Poll::Pending }
     }
 }
 
@@ -144,10 +145,10 @@ mod tests {
         };
         assert_eq!(reports(&mut woken), []);
         whole.split(vec![(0, Arc::clone(&first)), (2, Arc::clone(&second))], &mut woken);
-        first.end(Ok(10), &mut woken);
-        assert_eq!(reports(&mut woken), [(0, 10), (1, 11)]);
         second.end(Ok(20), &mut woken);
         assert_eq!(reports(&mut woken), [(2, 20), (3, 21)]);
+        first.end(Ok(10), &mut woken);
+        assert_eq!(reports(&mut woken), [(0, 10), (1, 11)]);
         assert_eq!(deliveries.len(), 1);
     }
 }
