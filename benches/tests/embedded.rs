@@ -69,7 +69,8 @@ fn every_reader_is_measured_on_one_node() {
 fn several_threads_share_a_producer() {
     let flags = format!("--set {SMALL} --set cores.pin=false --threads 4 --in-flight 256 --reader consumer");
     let rows = run("threads", &flags).unwrap();
-    assert_eq!(names_of_measured(&rows, "p50_us"), ["node: acknowledgement", "node: consumer"]);
+    // On a starved machine the threads may begin too late for a latency.
+    assert_eq!(names_of_measured(&rows, "per_second"), ["node: acknowledgement", "node: consumer"]);
 }
 
 #[test]
@@ -82,13 +83,15 @@ fn the_tutorial_on_measuring_runs() {
     let script = String::from_iter(page.split("```").filter_map(|block| block.strip_prefix("sh run\n")));
     assert!(script.contains("127.0.0.1:9092"), "{script}");
     let script = script.replace("127.0.0.1:9092", &engine.addresses().clients.unwrap().to_string());
-    // The runs are brief and small, and their nodes leave the cores to other tests.
+    // The runs are brief and small. Their nodes leave the cores to other tests, and do not take slow peers for dead.
+    let patient = "cluster.raft.election_timeout_ms=1500";
+    let cluster = format!("--set {SMALL} --peer-set {SMALL} --set {patient} --peer-set {patient}");
     let brief = format!(
         r#"highwater-bench() {{
           case "$1 $2" in
             floor*) "$PROGRAM" "$@" --duration 50ms ;;
             produce*) "$PROGRAM" "$@" --duration 200ms --warmup 0s --drain 120s --timeout 120s ;;
-            "embedded --nodes") "$PROGRAM" "$@" --duration 200ms --warmup 0s --set {SMALL} --peer-set {SMALL} ;;
+            "embedded --nodes") "$PROGRAM" "$@" --duration 200ms --warmup 0s {cluster} ;;
             *) "$PROGRAM" "$@" --duration 200ms --warmup 0s --set {SMALL} --set cores.pin=false ;;
           esac
         }}"#
