@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -B
-"""Counts the instructions, allocations and system calls that one record costs. Unlike times, counts need no quiet machine.
+"""Counts the instructions, allocations and system calls that one record costs. They vary less than times on a busy machine.
 
     benches/counts.py target/release/highwater target/release/highwater-bench    a node behind sockets, and an embedded one
     benches/counts.py old/highwater new/highwater --only '3 nodes'               two builds in turn

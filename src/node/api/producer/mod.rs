@@ -132,7 +132,7 @@ impl ProducerBuilder {
 /// Records that were enqueued are delivered even if the producer is dropped, and a stop of the engine waits for them.
 ///
 /// While the buffer has room, a record is copied once, into its batch, and needs no allocation of its own. New batches use
-/// the memory of acknowledged ones, of which the producer keeps up to a quarter of its buffer's size.
+/// the memory of acknowledged ones, of which the producer keeps up to a quarter of its buffer's size beside the buffer.
 pub struct Producer(
     Arc<ProducerHandle>,
     /// The number of failed records that this clone's flushes need not report.
