@@ -32,14 +32,14 @@ fn id() -> LogId {
 /// Decodes the bytes, and checks that they are encoded the same way again.
 #[track_caller]
 fn decoded<T: Serialize + DeserializeOwned>(parts: &[&[u8]]) -> T {
-    let value: T = postcard::from_bytes(&parts.concat()).unwrap();
-    assert_eq!(postcard::to_stdvec(&value).unwrap(), parts.concat());
+    let value: T = postcard::from_bytes(&parts.concat()).expect("the bytes are valid");
+    assert_eq!(postcard::to_stdvec(&value).expect("the value can be encoded"), parts.concat());
     value
 }
 
 #[track_caller]
 fn is<T: Serialize + DeserializeOwned>(value: T, parts: &[&[u8]]) {
-    assert_eq!(postcard::to_stdvec(&value).unwrap(), parts.concat());
+    assert_eq!(postcard::to_stdvec(&value).expect("the value can be encoded"), parts.concat());
     decoded::<T>(parts);
 }
 
