@@ -27,7 +27,7 @@ def results(ours: list[Sample], theirs: list[Sample], load: str = "50000") -> Re
 
 
 def row(of: Results) -> dict[str, str]:
-    head, _, cells = (line[2:-2].split(" | ") for line in text.page(of).replace(text.LEGEND, "").splitlines() if line.startswith("|"))
+    head, _, cells = (line[2:-2].split(" | ") for line in text.page(of).splitlines() if line.startswith("|"))
     return dict(zip(head, cells, strict=True))
 
 

@@ -28,14 +28,10 @@ from .sections import IDLE_RATE
 BEGIN, END = "<!-- figures -->", "<!-- /figures -->"
 README, PAGE, PLOT = "README.md", "docs/benchmarks.md", "docs/benchmarks.svg"
 NAMES = {OURS: "Highwater", KAFKA: f"Kafka {KAFKA_VERSION.removesuffix('.0')}", BASELINE: "the baseline", MACHINE: "the bare machine"}
+# `docs` is the way from the page to the manual's folder.
 LEGEND = """\
-The ratio says how many times better Highwater is, so below 1 it loses. A *floor* is the same work in a bare program. *Flushed* is Highwater's default, `fsync`. The other rows acknowledge records from memory:
-
-| an acknowledged record survives | on Highwater | on Kafka |
-| --- | --- | --- |
-| from memory, one node | a clean stop. `kill -9` loses the last 50 ms, and more if the disk is behind | `kill -9`, but no power cut |
-| from memory, three replicas | the loss of a node, but not `kill -9` of all at once | the loss of a node and `kill -9` of all, but no power cut of all |
-| flushed | a power cut of all nodes | the same |"""
+The ratio says how many times better Highwater is, so below 1 it loses. A *floor* is the same work in a bare program. *Flushed* is Highwater's default, `fsync`.
+The other rows acknowledge records from memory, which [promises less than Kafka's default]({docs}durability.md#what-an-acknowledgement-means)."""
 # The figures that show the conditions of a run, and their headings.
 DETAILS = {
     "seconds": "length", "p50": "p50", "longest": "longest", "e2e p99": "e2e p99", "stalls": "stalls over 10 ms", "lag": "send lag, p99",
@@ -281,7 +277,7 @@ def page(results: Results) -> str:
         "One node: one in flight, neighbours, history": tables(bench_rows(results)),
     }
     intro = f"Commit {origin.commit} on {origin.processor}, {origin.machine}.\n{sampling(results)}"
-    return paragraphs(intro, LEGEND, chapters(bodies), failures(results))
+    return paragraphs(intro, LEGEND.format(docs=""), chapters(bodies), failures(results))
 
 
 def report(results: Results) -> str:
@@ -307,7 +303,7 @@ def headlines(results: Results) -> str:
         f"Commit {results.origin.commit} on {results.origin.processor}, which the clients and all nodes share.\n{sampling(results)}",
         compared(results, shown, KAFKA, is_short=True),
         failures(results),
-        LEGEND,
+        LEGEND.format(docs="docs/"),
     )
 
 
