@@ -292,6 +292,10 @@ impl RaftWorld {
         self.hub.borrow_mut().note(&note, &[]);
         match seen {
             RaftNodeReport::Opened { image, entries } => {
+                let is_restored = self.victim.as_ref().is_some_and(|it| it.at == at && it.was_restored);
+                // A node has never stored a vote that was forged on its way.
+                let has_forgeries = self.sabotage == Some(RaftSabotage::VoteForged);
+                self.checkers.votes.started(id, is_restored || has_forgeries);
                 self.checkers.on_entries(None, &entries)?;
                 if image.revision > Revision(0) {
                     self.checkers.history.image(id, &image)?;
@@ -343,10 +347,10 @@ impl RaftWorld {
                     false => Ok(()),
                 }
             }
-            RaftNodeReport::Leadership { term, leader: Some(leader) } => {
-                self.checkers.leaders.told(term, leader)
+            RaftNodeReport::Leadership { term, leader } => {
+                self.checkers.votes.in_term(id, term)?;
+                leader.map_or(Ok(()), |leader| self.checkers.leaders.told(term, leader))
             }
-            RaftNodeReport::Leadership { .. } => Ok(()),
             RaftNodeReport::Administered => {
                 self.counts.administered += 1;
                 Ok(())
