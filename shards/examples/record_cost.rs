@@ -30,6 +30,7 @@ use highwater_shards::repair::{PeerCapabilities, ShardCommand};
 use highwater_shards::shard::{
     Fairness, Input, Machine, Output, PeerInput, ReplicationConfig, Shard, ShardConfig,
 };
+use highwater_shards::spares;
 use highwater_shards::time::Instant;
 use no_front::NoFront;
 
@@ -113,7 +114,11 @@ fn partition(index: u32) -> PartitionId {
 fn complete(op: DiskOp) -> DiskEvent {
     let result = Ok(());
     match op {
-        DiskOp::Write { op, .. } | DiskOp::Put { op, .. } => DiskEvent::Written { op, result },
+        DiskOp::Write { op, parts, .. } => {
+            spares::keep_list(parts);
+            DiskEvent::Written { op, result }
+        }
+        DiskOp::Put { op, .. } => DiskEvent::Written { op, result },
         DiskOp::Sync { op, .. } => DiskEvent::Synced { op, result },
         DiskOp::Link { op, .. } | DiskOp::Return { op, .. } => DiskEvent::Done { op, result },
         DiskOp::Prepare { op, .. } | DiskOp::Allocate { op, .. } | DiskOp::Recycle { op, .. } => {
@@ -203,6 +208,7 @@ impl Cluster {
             Output::Disk(op) => self.nodes[at].inputs.push(Input::Disk(complete(op))),
             Output::Send { conn, parts } => {
                 let bytes = Bytes::from(parts.concat());
+                spares::keep_list(parts);
                 self.nodes[at].sent.push(Input::Peer(PeerInput::Sent { conn, bytes: bytes.len() }));
                 let to = if at == 0 { conn.0 as usize } else { 0 };
                 self.nodes[to].inputs.push(Input::Peer(PeerInput::Frame { conn, frame: bytes.slice(4..) }));
@@ -281,16 +287,16 @@ mod tests {
         rounds[rounds.len() / 2]
     }
 
-    /// What is left are the buffers and the lists of parts of the four frames, and of the three journal writes.
+    /// Large rounds still allocate, since the thread keeps no long list of parts.
     #[test]
-    fn only_frames_and_journal_writes_allocate() {
+    fn a_lone_record_allocates_nothing_and_many_allocate_little() {
         for (in_flight, partitions, durability, count_max) in [
-            (1, 1, Durability::Replicated, 4),
-            (1, 1, Durability::Fsync, 7),
-            (64, 1, Durability::Replicated, 14),
-            (64, 1, Durability::Fsync, 32),
-            (64, 64, Durability::Replicated, 518),
-            (64, 64, Durability::Fsync, 481),
+            (1, 1, Durability::Replicated, 0),
+            (1, 1, Durability::Fsync, 0),
+            (64, 1, Durability::Replicated, 12),
+            (64, 1, Durability::Fsync, 30),
+            (64, 64, Durability::Replicated, 20),
+            (64, 64, Durability::Fsync, 41),
         ] {
             let load = Load { in_flight, partitions, value_bytes: 100, durability };
             let count = allocations_of_a_round(load);
