@@ -180,7 +180,7 @@ impl Appender<'_> {
         Ok(())
     }
 
-    /// Runs an [`Op::WriteTransactional`]. A duplicate transaction marker is not appended. Even then, the answer waits
+    /// Runs an `Op::WriteTransactional`. A duplicate transaction marker is not appended. Even then, the answer waits
     /// until the high watermark reaches the current log end, because the original marker may not be committed yet.
     pub fn write_transactional(
         &mut self,
