@@ -7,6 +7,7 @@ Each case has a cluster of its own.
 
 import json
 import shutil
+import time
 import urllib.error
 import urllib.request
 
@@ -114,8 +115,10 @@ def zones_fail_in_turn(fleet):
     fleet.command("cluster", "transfer-leader", "--to", 2)
     assert voters(fleet, 2) == {1, 2, 3}
     fleet.kill(3)
-    silence_ms = lambda n: next(member["silent_ms"] or 0 for member in get(fleet, n)["members"] if member["id"] == 3)
-    fleet.until("node 3 to count as dead", lambda: any(silence_ms(n) > 32_000 for n in fleet.running()))
+    # A leader that has never heard node 3 reports no `silent_ms`, and counts the silence from when it took office.
+    began = {}
+    term_s = lambda: time.monotonic() - began.setdefault(get(fleet, 2)["term"], time.monotonic())
+    fleet.until("node 3 to count as dead", lambda: term_s() > 32)
     assert 3 in voters(fleet, 2), f"zone a has the majority of the voters {voters(fleet, 2)}"
     fleet.kill(1, 4)
     fleet.start(3)
