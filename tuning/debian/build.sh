@@ -4,7 +4,8 @@
 #   cargo build --locked --profile dist -p highwater
 #   tuning/debian/build.sh target/dist/highwater [FOLDER]
 #
-# Needs dpkg-dev, but not root. DEBFULLNAME and DEBEMAIL name the maintainer.
+# Needs dpkg-dev, but not root. DEBFULLNAME and DEBEMAIL name the maintainer. A file THIRD-PARTY.txt beside the program, with the
+# licences of its libraries, goes into the package too.
 set -euo pipefail
 umask 022
 if [ ! -f "${1:-}" ]; then
@@ -26,6 +27,8 @@ install -D -m 644 -t "$root/etc/highwater" "$here/node.yaml"
 install -D -m 644 -t "$root/lib/systemd/system" "$here/../highwater.service"
 install -D -m 644 -t "$share/highwater" "$here"/../monitoring/* "$here/../seccomp.json"
 install -D -m 644 "$here/../../LICENSE" "$share/doc/highwater/copyright"
+notices=$(dirname "$program")/THIRD-PARTY.txt
+[ ! -f "$notices" ] || install -m 644 "$notices" "$share/doc/highwater"
 install -D -t "$root/DEBIAN" "$here/postinst" "$here/prerm"
 mkdir -p "$share"/{man/man1,bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
 "$program" man "$share/man/man1" > /dev/null
