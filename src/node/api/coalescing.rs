@@ -15,7 +15,7 @@ use highwater_shards::time::Instant;
 /// A group is held for at most the time of the commit that this saves, and at most this long.
 const LINGER_MAX: Duration = Duration::from_micros(500);
 /// A faster commit costs less than the timer.
-const COMMIT_LATENCY_MIN: Duration = Duration::from_micros(50);
+pub(super) const COMMIT_LATENCY_MIN: Duration = Duration::from_micros(50);
 
 /// Whether somebody waits for a group.
 #[derive(Debug, Default)]

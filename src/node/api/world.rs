@@ -4,6 +4,7 @@
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use highwater_shards::ids::{NodeId, PartitionId, ShardId};
@@ -25,6 +26,11 @@ pub trait World: Send + Sync {
 
     /// Returns the time in ms since 1970.
     fn wall_ms(&self) -> i64;
+
+    /// Returns [`Self::wall_ms`], and a time for which that does not change.
+    fn lasting_wall_ms(&self) -> (i64, Duration) {
+        (self.wall_ms(), Duration::ZERO)
+    }
 
     /// Returns random bits, for ids.
     fn random(&self) -> io::Result<u128>;

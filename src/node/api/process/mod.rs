@@ -6,7 +6,7 @@ mod timer_thread;
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
 use highwater_base::task::spawn_blocking;
@@ -93,6 +93,14 @@ impl World for Process {
 
     fn wall_ms(&self) -> i64 {
         clock::wall_ms()
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "driver: this is the handles' clock")]
+    fn lasting_wall_ms(&self) -> (i64, Duration) {
+        let Ok(time) = SystemTime::now().duration_since(UNIX_EPOCH) else {
+            return (clock::wall_ms(), Duration::ZERO);
+        };
+        (time.as_millis() as i64, Duration::from_nanos((1_000_000 - time.subsec_nanos() % 1_000_000).into()))
     }
 
     fn random(&self) -> io::Result<u128> {

@@ -71,7 +71,8 @@ impl ProducerBuilder {
     /// wait ends early when the batch or the buffer is full, on [`Producer::flush`], when the producer is dropped,
     /// and when the engine stops.
     ///
-    /// The default is zero: the records that arrive while five batches are in flight form the next one.
+    /// The default is zero: the records that arrive while five batches are in flight form the next one. Where a commit
+    /// takes less than 50 us, one batch in flight is enough for that.
     pub fn linger(mut self, time: Duration) -> Self {
         self.options.linger = time.min(LINGER_MAX);
         self

@@ -69,6 +69,9 @@ struct State {
     images: Option<watch::Receiver<Arc<Image>>>,
     /// The topic's `max.message.bytes`.
     limit: usize,
+    /// The wall clock is read once in each of its milliseconds.
+    wall_ms: i64,
+    wall_ms_until: Instant,
     fill: Fill,
     spares: Spares,
     spares_timer: Option<Timer>,
@@ -199,7 +202,7 @@ impl Sender {
     /// Enqueues a record, unless it would have to wait for room.
     pub fn try_push(&self, record: &Record<'_>) -> Option<RecordTicket> {
         self.with(|state| {
-            let call = self.call(record);
+            let call = self.call(state, record);
             let index = self.partition_of(state, &call);
             self.push_if_room(state, index, &call)
         })
@@ -208,7 +211,7 @@ impl Sender {
     /// Enqueues a record, or gives it a place in its partition's line.
     pub fn push(self: &Arc<Self>, record: &Record<'_>) -> Result<RecordTicket, Place<RecordTicket>> {
         self.with(|state| {
-            let call = self.call(record);
+            let call = self.call(state, record);
             let index = self.partition_of(state, &call);
             // A `Remote` may not have heard of a new partition yet.
             let is_unknown = self.env.remote.is_some() && index as usize >= state.queues.len();
@@ -223,8 +226,13 @@ impl Sender {
 
     /// Reads the clocks. That needs the lock, or the timestamps and deadlines of several threads would go backwards.
     #[inline(always)]
-    fn call<'a>(&self, record: &'a Record<'a>) -> PublishCall<'a> {
-        PublishCall::new(record, self.env.now(), self.env.wall_ms())
+    fn call<'a>(&self, state: &mut State, record: &'a Record<'a>) -> PublishCall<'a> {
+        let now = self.env.now();
+        if now >= state.wall_ms_until {
+            let (wall_ms, lasts) = self.env.world.lasting_wall_ms();
+            (state.wall_ms, state.wall_ms_until) = (wall_ms, now + lasts);
+        }
+        PublishCall::new(record, now, state.wall_ms)
     }
 
     #[cold]

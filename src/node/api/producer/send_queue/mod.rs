@@ -17,7 +17,7 @@ use highwater_shards::time::Instant;
 
 use super::delivery::{BatchTicket, Delivery, Hold, RecordTicket, Woken};
 use super::spares::Spares;
-use crate::api::coalescing::CoalescingWindow;
+use crate::api::coalescing::{COMMIT_LATENCY_MIN, CoalescingWindow};
 use crate::api::handle_env::ProducerIdAndEpoch;
 use crate::api::record::Record;
 use crate::handle::{Error, ErrorKind, Outcome, Reason};
@@ -101,6 +101,7 @@ struct OpenBatch {
 struct SealedBatch {
     batch: Batch,
     bytes: Bytes,
+    sealed_at: Instant,
     stage: Stage,
     /// Whether an attempt has ended without a clear answer, so that the records may be in the log.
     is_doubtful: bool,
@@ -146,6 +147,8 @@ pub(super) struct PartitionSendQueue {
     pub is_offline: bool,
     /// When a batch was last acknowledged, or sent while none was under way.
     moved_at: Instant,
+    /// Whether the last commit was so quick that a second batch in flight would gain no time.
+    commits_quickly: bool,
     /// Until when the newest batch waits for more records.
     lingers_until: Option<Instant>,
     coalescing: CoalescingWindow,
@@ -191,6 +194,7 @@ impl PartitionSendQueue {
             throttled_until: Instant::ZERO,
             is_offline: false,
             moved_at: Instant::ZERO,
+            commits_quickly: false,
             lingers_until: None,
             coalescing: CoalescingWindow::default(),
             usual_bytes: 0,
@@ -318,7 +322,9 @@ impl PartitionSendQueue {
     /// Gives the oldest open batch its sequence numbers, if it may go. Returns its place.
     fn seal(&mut self, now: Instant) -> Option<usize> {
         self.lingers_until.take_if(|until| *until <= now);
-        let is_ready = self.open.len() > usize::from(self.lingers_until.is_some());
+        // Else a fast caller's records would leave one by one, and each would cost as much as a batch.
+        let awaits_answer = self.commits_quickly && !self.sealed.is_empty();
+        let is_ready = self.open.len() > usize::from(self.lingers_until.is_some() || awaits_answer);
         // If the leader refuses a batch after a doubtful attempt, those behind it could not be numbered anew.
         if self.sealed.iter().any(|of| of.bytes.len() > self.limit) {
             return None;
@@ -336,7 +342,8 @@ impl PartitionSendQueue {
         }
         let producer = self.identity.map(|(id, epoch)| BatchProducer { id, epoch, base_sequence });
         let bytes = writer.finish_with(self.options.codec, producer);
-        self.sealed.push_back(SealedBatch { batch, bytes, stage: Stage::Unsent, is_doubtful: false });
+        let stage = Stage::Unsent;
+        self.sealed.push_back(SealedBatch { batch, bytes, sealed_at: now, stage, is_doubtful: false });
         Some(self.sealed.len() - 1)
     }
 
@@ -351,6 +358,7 @@ impl PartitionSendQueue {
         match answer {
             Ok(appended) => {
                 (sealed.stage, self.moved_at) = (Stage::Acknowledged, now);
+                self.commits_quickly = now < sealed.sealed_at + COMMIT_LATENCY_MIN;
                 (self.known_by, self.gap, self.last_error) = (Some((epoch, now)), None, None);
                 let until = self.throttled_until.max(now + appended.throttle);
                 self.throttled += until - self.throttled_until.max(now);

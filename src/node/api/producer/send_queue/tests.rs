@@ -51,6 +51,12 @@ impl Rig {
     }
 
     fn throttle(&mut self, attempt: u32, base: u64, throttle: Duration) {
+        self.answer(attempt, base, throttle);
+        // Most tests let no time pass, and are about batches that follow each other.
+        self.queue.commits_quickly = false;
+    }
+
+    fn answer(&mut self, attempt: u32, base: u64, throttle: Duration) {
         let appended =
             Appended { base_offset: Offset(base), log_start: Offset::ZERO, throttle, log_append_ms: None };
         self.queue.on_answer(self.now, attempt, Ok(appended));
@@ -91,6 +97,24 @@ fn one_batch_is_in_flight_until_this_leader_knows_the_producer_and_then_five() {
     assert_eq!(second.map(outcome), [Some(Ok(41)), Some(Ok(42))]);
     rig.leader = LeaderEpoch(2);
     assert_eq!(rig.sent(), []);
+}
+
+#[test]
+fn behind_a_quick_commit_only_a_full_batch_leaves_before_the_answer() {
+    let mut rig = Rig::known();
+    rig.send();
+    rig.answer(2, 1, Duration::ZERO);
+    rig.send();
+    let _waiting = [rig.push(), rig.push()];
+    assert_eq!(rig.sent(), []);
+    rig.answer(3, 2, Duration::ZERO);
+    assert_eq!(rig.sent(), [(0, 3, 2)]);
+    rig.push();
+    push(&mut rig.queue, &Record::new(&[0; 900]), rig.now);
+    assert_eq!(rig.sent(), [(0, 5, 1)]);
+    rig.pass(COMMIT_LATENCY_MIN);
+    rig.answer(4, 3, Duration::ZERO);
+    assert_eq!(rig.sent(), [(0, 6, 1)], "after a slow commit, batches follow each other again");
 }
 
 #[test]
