@@ -55,7 +55,7 @@
 //! - *Silence.* If a member has at least two peers and hears from none, it assumes that the fault is local. It then
 //!   raises no suspicions and pauses its suspicion timers, for up to the maximum suspicion timeout.
 //!
-//! docs/benchmarks-more.md has measurements of each extension's effect.
+//! docs/benchmarks-more.md has measurements of the effect of three extensions.
 //!
 //! The driver must drain the outputs after each input, and deliver [`Input::Timeout`] at the time given by
 //! [`Membership::poll_timeout`]. It must deliver all waiting datagrams before each timeout. That way, a stalled process

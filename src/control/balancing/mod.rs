@@ -295,7 +295,7 @@ impl NodeBalancer {
         let away = self.absences.down(now).filter(|(id, _)| !self.assumptions.dead.contains(id));
         let away = away.map(|(id, down)| match self.config.dead_after {
             Some(after) => format!(
-                "node {id} is down: its replicas are made anew in {} s",
+                "node {id} is down: its replicas are made anew in {} s, if other nodes can take them",
                 after.saturating_sub(down).as_secs()
             ),
             None => format!("node {id} is down: start, drain or remove it"),
