@@ -71,8 +71,8 @@ impl ProducerBuilder {
     /// wait ends early when the batch or the buffer is full, on [`Producer::flush`], when the producer is dropped,
     /// and when the engine stops.
     ///
-    /// The default is zero: the records that arrive while five batches are in flight form the next one. Where a commit
-    /// takes less than 50 us, one batch in flight is enough for that.
+    /// The default is zero. With any linger, a batch also waits while five others are in flight. If the last commit
+    /// took less than 50 us, a batch that is not full waits even for a single one.
     pub fn linger(mut self, time: Duration) -> Self {
         self.options.linger = time.min(LINGER_MAX);
         self

@@ -69,7 +69,7 @@ struct State {
     images: Option<watch::Receiver<Arc<Image>>>,
     /// The topic's `max.message.bytes`.
     limit: usize,
-    /// The wall clock is read once in each of its milliseconds.
+    /// The last reading of the wall clock, and until when it holds.
     wall_ms: i64,
     wall_ms_until: Instant,
     fill: Fill,
@@ -228,11 +228,17 @@ impl Sender {
     #[inline(always)]
     fn call<'a>(&self, state: &mut State, record: &'a Record<'a>) -> PublishCall<'a> {
         let now = self.env.now();
+        PublishCall::new(record, now, self.wall_ms(state, now))
+    }
+
+    /// Reads the wall clock once in each of its milliseconds.
+    #[inline(always)]
+    fn wall_ms(&self, state: &mut State, now: Instant) -> i64 {
         if now >= state.wall_ms_until {
             let (wall_ms, lasts) = self.env.world.lasting_wall_ms();
             (state.wall_ms, state.wall_ms_until) = (wall_ms, now + lasts);
         }
-        PublishCall::new(record, now, state.wall_ms)
+        state.wall_ms
     }
 
     #[cold]
@@ -365,11 +371,8 @@ impl Sender {
                 state.lines.remove(spot).expect("it is first");
             state.fill.free(NO_SHARE, reserved_bytes);
             let ticket = if now < deadline {
-                self.take(
-                    state,
-                    index,
-                    &PublishCall::new(&record.borrow(), since.min(now), self.env.wall_ms()),
-                )
+                let wall_ms = self.wall_ms(state, now);
+                self.take(state, index, &PublishCall::new(&record.borrow(), since.min(now), wall_ms))
             } else {
                 let why = if needs_lookup { "no node has described" } else { "its buffer is still full for" };
                 let words = format!("the producer's timeout is over, and {why} {}/{index}", self.topic);

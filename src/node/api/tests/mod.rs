@@ -352,6 +352,27 @@ fn a_consumer_begins_where_the_log_ended_when_it_was_opened() {
 }
 
 #[test]
+fn a_record_has_the_millisecond_of_its_call() {
+    use highwater_shards::reactor::clock::wall_ms;
+    with_topic("stamps", |engine| {
+        let producer = engine.producer("t").open().unwrap();
+        let call = |_| {
+            let before = wall_ms();
+            producer.enqueue(Record::new("x")).wait().unwrap();
+            before..=wall_ms()
+        };
+        let mut calls = (0..5000).map(call).collect::<std::collections::VecDeque<_>>();
+        let mut consumer = engine.consumer("t").from(Start::Earliest).open().unwrap();
+        while !calls.is_empty() {
+            for record in &consumer.next().wait().unwrap() {
+                let (call, stamp) = (calls.pop_front().unwrap(), record.timestamp_ms());
+                assert!(call.contains(&stamp), "{stamp} is not within {call:?}");
+            }
+        }
+    });
+}
+
+#[test]
 fn a_seek_before_the_first_read_reads_once() {
     with_topic("seek", |engine| {
         engine.producer("t").open().unwrap().publish(Record::new("only")).wait().unwrap();

@@ -110,11 +110,26 @@ fn behind_a_quick_commit_only_a_full_batch_leaves_before_the_answer() {
     rig.answer(3, 2, Duration::ZERO);
     assert_eq!(rig.sent(), [(0, 3, 2)]);
     rig.push();
-    push(&mut rig.queue, &Record::new(&[0; 900]), rig.now);
+    push(&mut rig.queue, &Record::new(&[0; 920]), rig.now);
     assert_eq!(rig.sent(), [(0, 5, 1)]);
     rig.pass(COMMIT_LATENCY_MIN);
     rig.answer(4, 3, Duration::ZERO);
     assert_eq!(rig.sent(), [(0, 6, 1)], "after a slow commit, batches follow each other again");
+}
+
+#[test]
+fn a_batch_that_waits_behind_a_refused_one_leaves_after_it() {
+    let mut rig = Rig::known();
+    rig.send();
+    rig.answer(2, 1, Duration::ZERO);
+    let deliveries = [rig.send(), rig.push()];
+    rig.refuse(3, PartitionError::NotLeader);
+    rig.pass(RETRY);
+    assert_eq!(rig.sent(), [(0, 2, 1)]);
+    rig.answer(4, 2, Duration::ZERO);
+    assert_eq!(rig.sent(), [(0, 3, 1)]);
+    rig.answer(5, 3, Duration::ZERO);
+    assert_eq!(deliveries.map(outcome), [Some(Ok(2)), Some(Ok(3))]);
 }
 
 #[test]
