@@ -46,7 +46,6 @@ from comparison.table import Row
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "target"
-# Published figures come from the profile `dist`.
 BUILT = TARGET / ("dist" if (TARGET / "dist").exists() else "release")
 # What one round of a load takes, the start of a group's brokers, and the cleaning up at the end.
 ROUND_SECONDS, START_SECONDS, END_SECONDS = 7, 25, 15

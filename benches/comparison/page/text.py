@@ -64,8 +64,8 @@ def omb_rows(results: Results) -> list[Row]:
     both = ("p99", "e2e p99")
     return [
         *(Row(f"{rate:,}/s", "omb-ladder", str(rate), both, is_headline=rate == 20_000) for rate in results.ladder()),
-        Row("the highest step held", "omb-ladder", "highest", ("rate",), is_headline=True),
-        Row("without a limit", "omb-ladder", "unlimited", RATES),
+        Row("the highest step held", "omb-ladder", "highest", ("rate",)),
+        Row("without a limit", "omb-ladder", "unlimited", RATES, is_headline=True),
         Row("20,000/s, flushed", "omb-flushed", "", both),
         Row("20,000/s, keyed into 100 partitions", "omb-keyed", "", both),
     ]
@@ -274,7 +274,7 @@ def page(results: Results) -> str:
         "Three replicas": tables(replica_rows()),
         "What a replica costs": costs(results),
         "One node: the OpenMessaging Benchmark": paragraphs(picture(results, Path(PLOT).name), tables(omb_rows(results))),
-        "One node: one in flight, neighbours, history": tables(bench_rows(results)),
+        "One node: other loads": tables(bench_rows(results)),
     }
     intro = f"Commit {origin.commit} on {origin.processor}, {origin.machine}.\n{sampling(results)}"
     return paragraphs(intro, LEGEND.format(docs=""), chapters(bodies), failures(results))
