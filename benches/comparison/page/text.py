@@ -30,8 +30,8 @@ README, PAGE, PLOT = "README.md", "docs/benchmarks.md", "docs/benchmarks.svg"
 NAMES = {OURS: "Highwater", KAFKA: f"Kafka {KAFKA_VERSION.removesuffix('.0')}", BASELINE: "the baseline", MACHINE: "the bare machine"}
 # `docs` is the way from the page to the manual's folder.
 LEGEND = """\
-The ratio says how many times better Highwater is, so below 1 it loses. A *floor* is the same work in a bare program. *Flushed* is Highwater's default, `fsync`.
-The other rows acknowledge records from memory, which [promises less than Kafka's default]({docs}durability.md#what-an-acknowledgement-means)."""
+The ratio says how many times better Highwater is, so below 1 it loses. A *floor* is the least that such work takes in a bare program. *Flushed* is Highwater's default, `fsync`.
+The other producers have their records acknowledged from memory, which [promises less than Kafka's default]({docs}durability.md#what-an-acknowledgement-means)."""
 # The figures that show the conditions of a run, and their headings.
 DETAILS = {
     "seconds": "length", "p50": "p50", "longest": "longest", "e2e p99": "e2e p99", "stalls": "stalls over 10 ms", "lag": "send lag, p99",
@@ -243,7 +243,7 @@ def details(results: Results) -> str:
 
 def sampling(results: Results) -> str:
     trial = " **This is a trial without full warm-ups.**" if results.origin.is_trial else ""
-    return f"Records have 1 KiB and `acks=all`, and a run lasts {results.origin.seconds:g} s. Figures are medians of the rounds.{trial}"
+    return f"Records have 1 KiB and `acks=all`, and a load lasts {results.origin.seconds:g} s. Figures are medians of the rounds.{trial}"
 
 
 def failures(results: Results) -> str:
