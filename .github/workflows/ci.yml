@@ -43,7 +43,7 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - name: The tag names the version
         run: grep -xF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - run: apt-get update && apt-get install -y podman dpkg-dev
+      - run: apt-get update && apt-get install -y podman dpkg-dev python3
       - run: .ci/package
       - uses: actions/upload-artifact@v4
         with:

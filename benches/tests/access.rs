@@ -121,7 +121,7 @@ fn each_mechanism_logs_in_over_tls_and_the_records_come_back() {
     assert_eq!(node.records(&format!("consume {plain}")), 30);
     assert_eq!(node.records(&format!("e2e {plain} -n 10")), 10);
     // A run of `groups` has a summary only if all members have joined. A late heartbeat must not fail the test.
-    let groups = node.bench(&format!("groups {plain} --members 2 --idle -d 1ms --warmup 0s --no-files"));
+    let groups = node.bench(&format!("groups {plain} --members 2 --idle -d 1ms --warmup 0s"));
     assert!(groups.as_ref().unwrap_or_else(|printed| printed).contains("2 members in 1 group"), "{groups:?}");
 
     node.refuses(&format!("produce {}", plain.replace("right", "wrong")), "password is wrong");

@@ -157,7 +157,7 @@ pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
     });
     let is_shared = args.idle && args.groups == args.members;
     let connections = if is_shared { args.members.min(SHARED_CONNECTIONS) } else { args.members };
-    let mut config = RunConfig::of_groups(args, commit_version, wanted as usize, connections);
+    let config = RunConfig::of_groups(args, commit_version, wanted as usize, connections);
     let files = ReportFiles::open(&args.output, &config)?;
     let mut probe = CpuProbe::new(args.server_pid, IDLE_WATCH)?;
 
@@ -172,7 +172,6 @@ pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
     let threads = start_workers(args, &setup, &start, connections, &notes)?;
     drop(notes);
     let threads = wait_for_members(args, &start, threads)?;
-    config.started_unix_ms = unix_ms();
 
     let begin_ns = start.clock.now();
     let start_ns = begin_ns + args.warmup.as_nanos() as u64;

@@ -122,7 +122,7 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("security.oauth", "The JSON Web Tokens that OAUTHBEARER accepts."),
     (
         "cores",
-        "Threads and CPU cores. `cores: 0-3` puts the control thread on core 0 and shards on 1-3; `cores: auto` lets the node choose.",
+        "Threads and CPU cores. `cores: 0-3` puts the control thread on 0 and shards on 1-3; `cores: auto` lets the node choose.",
     ),
     ("storage", "Where and how records are kept."),
     (
