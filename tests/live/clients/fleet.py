@@ -108,7 +108,8 @@ class Fleet:
         self.servers = ",".join(f"{node.host}:{node.client}" for node in self.nodes.values())
         self.client = {"bootstrap.servers": self.servers, "log_level": 0, "enable.metrics.push": False}
         self.client |= {"allow.auto.create.topics": False, "reconnect.backoff.max.ms": 500, "retry.backoff.max.ms": 300}
-        self.admin = AdminClient(self.client)
+        # Only a refresh tells the client that the node which it takes for the controller is gone. The age is the default's.
+        self.admin = AdminClient(self.client | {"topic.metadata.refresh.interval.ms": 2000, "metadata.max.age.ms": 900_000})
 
     def close(self):
         self.kill(*self.nodes)
