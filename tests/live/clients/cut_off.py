@@ -31,7 +31,7 @@ def cut(binary, nodes, network):
     servers = {"bootstrap.servers": ",".join(f"{node.host}:{node.client}" for node in nodes), "log_level": 0}
     admin = AdminClient(servers)
     create_topic(admin, NewTopic("spread", 6, 3))
-    victim = wait_for("a coordinator", lambda: coordinator_of(admin, GROUP))
+    victim = wait_for("a coordinator", lambda: coordinator_of(servers, GROUP))
     create_topic(admin, NewTopic("led", 1, replica_assignment=[sorted((1, 2, 3), key=lambda id: id != victim.id)]))
     producer, feeder = Producer(servers), Producer(servers)
     consumer = Consumer(servers | {"group.id": GROUP, "enable.auto.commit": False, "auto.offset.reset": "earliest"})

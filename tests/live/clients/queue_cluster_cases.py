@@ -17,15 +17,20 @@ from typing import Any
 from common import Checks
 from confluent_kafka import Producer, ShareConsumer
 from confluent_kafka.admin import AdminClient, NewTopic
+from fleet import PATIENT
 from nodes import PATIENCE_S, Nodes, wait_for
 from queue_cases import DAY_S, TIMED, same, take
+from rolling import create_topic
+
+# A node that is fenced by mistake loses the lead of its queues, and the workers' acknowledgements fail.
+TIMEOUTS = [f"{key}={value}" for key, value in PATIENT.items() if key.startswith(("cluster.raft.", "cluster.swim."))]
 
 
 class Cluster:
     def __init__(self, binaries: list[str], home: pathlib.Path) -> None:
         self.binary, self.nodes = binaries[0], Nodes(home, 3)
         for number, binary in enumerate(binaries, 1):
-            self.nodes.launch(number, binary, ["memory_bytes=256MiB", "cores.shard_count=1"])
+            self.nodes.launch(number, binary, ["memory_bytes=256MiB", "cores.shard_count=1", *TIMEOUTS])
         self.servers: dict[str, Any] = {"bootstrap.servers": f"127.0.0.1:{self.nodes[1].client}", "log_level": 0}
 
     def run(self, words: str) -> Any:
@@ -37,7 +42,7 @@ class Cluster:
 
     def queue(self, topic: str, groups: str, replicas: list[list[int]]) -> None:
         admin, config = AdminClient(self.servers), {"min.insync.replicas": "2", "highwater.durability": "replicated"}
-        admin.create_topics([NewTopic(topic, len(replicas), replica_assignment=replicas, config=config)])[topic].result()
+        create_topic(admin, NewTopic(topic, len(replicas), replica_assignment=replicas, config=config))
         self.send(topic, [(b"first", 0)])
         for group in groups:
             self.run(f"group alter {group} --set share.auto.offset.reset=earliest --set {TIMED}")
@@ -91,8 +96,15 @@ def a_ledgers_leader_follows_its_topics(cluster: Cluster) -> None:
     wait_for("the node", cluster.nodes[1].is_ready)
     wait_for("the ISRs", lambda: all(len(cluster.first_partitions()[name].isrs) == 3 for name in ("jobs", ledger)))
     cluster.run("partition elect jobs")
-    wait_for("the topic's leader", lambda: cluster.first_partitions()["jobs"].leader == 1)
-    same(cluster.first_partitions()[ledger].leader, 1)
+
+    def ledger_once_elected() -> Any:
+        layout = {each["topic"]: each for each in json.loads(cluster.get("/cluster/layout"))["partitions"]}
+        return layout["jobs"]["leader"] == 1 and 1 in layout[ledger]["in_sync"] and layout[ledger]
+
+    # The ledger's leader drains on its own, and may end later. A wait alone would also accept the periodic election.
+    state = wait_for("the topic's leader", ledger_once_elected)
+    assert state["leader"] == 1 or state["is_draining"], state
+    wait_for("the ledger's leader", lambda: cluster.first_partitions()[ledger].leader == 1)
 
 
 def a_sick_topic_stops_no_other_and_says_why_it_stalls(cluster: Cluster) -> None:
@@ -108,8 +120,15 @@ def a_sick_topic_stops_no_other_and_says_why_it_stalls(cluster: Cluster) -> None
         same(take(healthy, 100), [b"now"] * 100)
         stalled = 'highwater_queue_stalled_partitions{group="s",topic="sick",reason="ledger"}'
         wait_for("the metric", lambda: sick.poll(0.5) or stalled in cluster.get("/metrics"))
-        for said in (str(cluster.run("group describe s")), cluster.get("/api/queues?name=s")):
-            assert "it delivers nothing" in said and "its ledger fails" in said, said
+
+        def says_why(ask: Callable[[], str]) -> bool:
+            # A queue stalls only until 6 s after its worker has last asked.
+            assert not sick.poll(0.5)
+            said = ask()
+            return "it delivers nothing" in said and "its ledger fails" in said
+
+        wait_for("the command to say why", lambda: says_why(lambda: str(cluster.run("group describe s"))))
+        wait_for("the page to say why", lambda: says_why(lambda: cluster.get("/api/queues?name=s")))
         assert 'stalled_partitions{group="h"' not in cluster.get("/metrics")
         cluster.nodes[2].start()
         same(take(sick, partitions), [b"now"] * partitions)

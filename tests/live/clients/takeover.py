@@ -80,15 +80,17 @@ def main():
                 node.process.wait()
 
 
-def coordinator_of(admin, group):
+def coordinator_of(servers, group):
+    # A client keeps a former coordinator for as long as that node runs, although it answers NOT_COORDINATOR.
+    admin = AdminClient(servers)
     try:
-        return admin.describe_consumer_groups([group])[group].result(timeout=PATIENCE_S).coordinator
+        return admin.describe_consumer_groups([group], request_timeout=10)[group].result(timeout=PATIENCE_S).coordinator
     except KafkaException:
-        # The client still asks the node that is gone.
+        # The client was sent to a node that is gone, or that no longer coordinates the group.
         return None
 
 
-def join_without_majority(nodes, servers, admin, group):
+def join_without_majority(nodes, servers, group):
     """The member gets its partitions before its coordinator has a lease again. Returns whether it then reads."""
     consumer = Consumer(servers | {"group.id": group, "group.protocol": "consumer"})
 
@@ -97,7 +99,7 @@ def join_without_majority(nodes, servers, admin, group):
             return consumer.commit(offsets=[TopicPartition(TOPIC, 0, 0)], asynchronous=False)
 
     wait_for("the group's first commit", commits)
-    before = wait_for("a coordinator", lambda: coordinator_of(admin, group))
+    before = wait_for("a coordinator", lambda: coordinator_of(servers, group))
     others = [node.process for node in nodes if node.client != before.port]
     for process in others:
         process.send_signal(signal.SIGSTOP)
@@ -136,7 +138,7 @@ def take_over(nodes):
     wait_for("each member to have its share", lambda: all(len(member.assigned) == share for member in members))
 
     def coordinator():
-        return coordinator_of(admin, GROUP)
+        return coordinator_of(servers, GROUP)
 
     def all_commit():
         before = [member.commits for member in members]
@@ -179,7 +181,7 @@ def take_over(nodes):
     print(f"ok      {sent[0]} records were read once, and all of them are committed")
 
     # One round may fail with any broker: librdkafka also gives up if the coordinator really moves at that moment.
-    rounds = (join_without_majority(nodes, servers, admin, f"late-{number}") for number in range(3))
+    rounds = (join_without_majority(nodes, servers, f"late-{number}") for number in range(3))
     assert any(rounds), "a member that joined during an election got an error instead of records"
     print("ok      a member that joined while the metadata log had no majority reads")
 
