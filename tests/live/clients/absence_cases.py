@@ -6,7 +6,7 @@ import struct
 
 from common import read, stored_batches
 from confluent_kafka import KafkaError
-from fleet import COMPACTED
+from fleet import COMPACTED, Unready
 
 # Each batch of the filler closes a segment, and tombstones and markers go as soon as they may.
 EAGER = COMPACTED | {"segment.bytes": 1024, "delete.retention.ms": 100}
@@ -101,7 +101,13 @@ def stale_replica_moved_back(fleet):
     def is_marker_gone():
         compact(fleet, plain, topic)
         fleet.lead(1, topic)
-        return all(batch.base_offset != 1 for batch in stored_batches(f"{leader.host}:{leader.client}", topic, 0))
+        try:
+            return all(batch.base_offset != 1 for batch in stored_batches(f"{leader.host}:{leader.client}", topic, 0))
+        except AssertionError as refusal:
+            # The metadata also names a leader that does not serve yet, or whose lease has run out.
+            if str(refusal).endswith(f"error {KafkaError.NOT_LEADER_FOR_PARTITION}"):
+                raise Unready(refusal) from None
+            raise
 
     fleet.until("the marker to be compacted away", is_marker_gone)
     fleet.reassign(topic, 0, [1, 2, 3])

@@ -90,7 +90,8 @@ def segment_of_a_leader(fleet, damage):
     fleet.start(1)
     fleet.settle()
     check_healed(ledger)
-    assert fleet.metric(1, "repairs_total") and fleet.metric(1, "repair_fetched_bytes_total"), "no repair was counted"
+    # The metrics leave out a shard that is slow to answer.
+    fleet.until("a repair to be counted", lambda: fleet.metric(1, "repairs_total") and fleet.metric(1, "repair_fetched_bytes_total"))
 
 
 def segment_flipped(fleet):
@@ -203,7 +204,8 @@ def only_replica_flipped(fleet):
     assert status and ledger.name in said and "100" in numbers and numbers & {"109", "110"}, f"`log verify`: {status}, {said}"
     assert other.name not in said and "accept-loss" in said, f"`log verify`: {said}"
     assert fleet.run("cluster", "wait", "--timeout", 1)[0], "`cluster wait` succeeds in spite of the damage"
-    assert fleet.metric(1, "damaged_replicas") == 1, "the damaged replica is not counted"
+    counted = fleet.until("the damaged replica to be counted", lambda: fleet.metric(1, "damaged_replicas"))
+    assert counted == 1, f"{counted} replicas count as damaged"
 
     fleet.command("partition", "accept-loss", ledger.name, "--yes")
     del ledger.written[100:110]

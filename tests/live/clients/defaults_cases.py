@@ -161,6 +161,20 @@ def give_bucket(fleet):
     restart(fleet, list(fleet.nodes), {BUCKET: f"file://{folder}"})
 
 
+def await_refusal_of_node_4(fleet, words):
+    """The command must never succeed. While node 4 is fenced or the metadata has no leader, it gives another reason."""
+    command = " ".join(map(str, words))
+
+    def names_the_bucket():
+        failed, _, said = fleet.run(*words)
+        assert failed, f"`{command}` has succeeded: {said}"
+        if "node 4" not in said or "has no bucket" not in said:
+            raise Unready(said)
+        return True
+
+    fleet.until(f"`{command}` to say that node 4 has no bucket", names_the_bucket)
+
+
 def node_without_bucket_gets_nothing_tiered(fleet):
     give_bucket(fleet)
     for topic, config in (("tiered", TIERED), ("plain", ())):
@@ -178,8 +192,7 @@ def node_without_bucket_gets_nothing_tiered(fleet):
         ("topic", "alter", "plain", "--set", "remote.storage.enable=true"),
         ("partition", "move", "tiered:0", "--to", "1,4"),
     ):
-        failed, _, said = fleet.run(*words)
-        assert failed and "node 4" in said and "has no bucket" in said, f"`{' '.join(map(str, words))}` says: {said}"
+        await_refusal_of_node_4(fleet, words)
     await_mismatches(fleet)
 
 
@@ -190,9 +203,11 @@ def node_that_loses_its_bucket_is_named(fleet):
     restart(fleet, [3], {BUCKET: None})
     fleet.until("node 3 to lead what only it holds", lambda: fleet.leads(3, "alone"))
     fleet.until("node 3 to be in sync", lambda: 3 in fleet.partitions("shared")["shared:0"]["in_sync"])
-    assert "Node 3 leads partitions that it cannot serve" in fleet.command("cluster", "status"), "the status is healthy"
+    # While it is fenced for a moment, it only holds them.
+    title = "Node 3 leads partitions that it cannot serve"
+    fleet.until("the status to name it", lambda: title in fleet.attempt("cluster", "status"))
     assert fleet.run("cluster", "wait", "--timeout", 1)[0], "`cluster wait` has succeeded"
-    assert ("critical", "Node 3 leads partitions that it cannot serve") in page_problems(fleet)
+    fleet.until("the page to name it", lambda: ("critical", title) in page_problems(fleet))
     assert fleet.metric(1, "node_cannot_serve", node=3) == 1
     fleet.run("partition", "elect", "shared", "--timeout", 1)
     assert fleet.partitions("shared")["shared:0"]["leader"] != 3, "node 3 leads though another replica can"

@@ -88,7 +88,9 @@ def count_lost(fleet, topic, acknowledged, partitions=PARTITIONS):
     def missing():
         ends = [fleet.offset(topic, partition) for partition in range(partitions)]
         found = {record.value for partition in range(partitions) for record in fleet.read(topic, partition)}
-        logs = [fleet.metric(n, "partition_log_end_offset", topic=topic, partition=at) for at, n in enumerate(leaders(fleet, topic))]
+        if None in (led_by := leaders(fleet, topic)):
+            raise Unready(f"the leaders are {led_by}")
+        logs = [fleet.metric(n, "partition_log_end_offset", topic=topic, partition=at) for at, n in enumerate(led_by)]
         return (acknowledged <= found or ends == logs) and [acknowledged - found]
 
     return len(fleet.until(f"the high watermarks of {topic} to reach the ends", missing)[0])
@@ -199,6 +201,11 @@ def power_cut(fleet):
 
 
 def stop_together(fleet):
+    """All have the signal before one acts on it. A node 3 that got it late would rightly become the only eligible replica."""
+    fleet.pause(1, 2, 3)
+    for node in fleet.nodes.values():
+        node.process.terminate()
+    fleet.resume(1, 2, 3)
     fleet.stop(1, 2, 3)
 
 
