@@ -15,7 +15,6 @@ import time
 
 from case_runner import main
 from confluent_kafka import KafkaError, Producer
-from confluent_kafka.admin import AdminClient
 from delaying_proxy import DelayingProxy
 from fleet import DEFAULTS
 from line_client import go, java, line_client
@@ -156,8 +155,6 @@ def prepare(fleet):
     fleet.start(1)
     fleet.settle()
     fleet.stop(2)
-    # The old client may wait for node 2 as its controller.
-    fleet.admin = AdminClient(fleet.client)
 
 
 def cases(client):
