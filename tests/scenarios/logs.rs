@@ -21,7 +21,8 @@ fn a_seed_of_the_log_is_one_run() {
 #[test]
 fn logs_keep_every_rule_and_every_path_is_reached() {
     let mut counts = Counts::default();
-    for seed in 0..400 {
+    // The last seed crashes between the two notes of a deletion on a full disk.
+    for seed in (0..400).chain([1_287_485_488]) {
         let outcome = logs::run(seed, None, false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         counts.add(&outcome.counts);

@@ -376,7 +376,18 @@ impl LogWorld {
         let slot = self.partitions[i].slot.expect("it has a log");
         self.tell(|| format!("** start {i} at {start}"));
         let now = self.now;
-        let said = self.storage.as_mut().expect("alive").advance_start(now, slot, Offset(start));
+        let storage = self.storage.as_mut().expect("alive");
+        let before = storage.start(slot);
+        let said = storage.advance_start(now, slot, Offset(start));
+        // On a full disk, a first note deletes what is in segments. A crash or a refusal can leave only that note.
+        if self.was_full {
+            let p = &mut self.partitions[i];
+            if said.is_ok() {
+                p.history.may_stop_before(start);
+            } else {
+                p.partial_start = storage.start(slot).filter(|it| Some(*it) != before && it.0 < start);
+            }
+        }
         let Some(marker) = self.accepted(said)? else { return Ok(false) };
         self.counts.starts += 1;
         let p = &mut self.partitions[i];

@@ -180,7 +180,7 @@ pub struct ModelOutline {
     pub drops: u32,
 }
 
-/// A new log start offset, set by retention.
+/// A new log start offset, set by retention or by the first step of a deletion on a full disk.
 ///
 /// The test is not told the change's position in the journal.
 /// `marker` is an upper bound: the position of the next entry that the log accepts.
@@ -225,6 +225,13 @@ impl LogModel {
         self.now.exists = true;
         self.now.begin_at(start);
         self.retained.push_back(RetentionStart { start, marker: None, drops: self.now.drops });
+    }
+
+    /// Lets a crash leave the log start at the end of any batch before `start`, until the next entry is durable.
+    pub fn may_stop_before(&mut self, start: u64) {
+        let (ends, drops) = (self.now.batches.iter().map(|b| b.end), self.now.drops);
+        let before = ends.take_while(|end| *end < start);
+        self.retained.extend(before.map(|start| RetentionStart { start, marker: None, drops }));
     }
 
     /// Notes that the journal, which all logs share, has accepted an entry at position `marker`.

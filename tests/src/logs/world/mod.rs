@@ -67,6 +67,8 @@ pub struct LogWorldPartition {
     /// Whether the recovered log has a lower start offset than the model. Recovery without a checkpoint can cause this,
     /// by bringing deleted records back.
     pub is_start_behind: bool,
+    /// How far a refused deletion has got, until the storage reports that.
+    pub partial_start: Option<Offset>,
     /// Whether deleted records may have reappeared. If so, the checks tolerate a log start offset that is too low.
     ///
     /// Set by a recovery without a checkpoint. Cleared once a check finds that no records reappeared.
@@ -227,6 +229,7 @@ impl LogWorld {
                 changes: 0,
                 removed: Vec::new(),
                 is_start_behind: false,
+                partial_start: None,
                 may_start_behind: false,
                 producers: BTreeMap::new(),
                 cursor: 0,
@@ -672,6 +675,7 @@ impl LogWorld {
         let wall_ms = self.wall_ms();
         let i = self.of_slot(slot)?;
         let p = &mut self.partitions[i];
+        let is_partial = p.partial_start.take() == Some(Offset(start));
         if p.is_start_behind && start <= p.history.now.start {
             return Ok(());
         }
@@ -684,7 +688,9 @@ impl LogWorld {
         {
             self.journal_bytes_max += 4096;
         }
-        retention::check(p, start, wall_ms)?;
+        if !is_partial {
+            retention::check(p, start, wall_ms)?;
+        }
         p.lose(start, u64::MAX);
         p.history.retained(start);
         Ok(())
