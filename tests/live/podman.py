@@ -58,7 +58,7 @@ class UnderPodman(unittest.TestCase):
     def check_alone(self, *flags):
         """Runs a node through a clean stop, and returns its log."""
         self.start("alone", "--network=none", *flags)
-        wait_for("the node", lambda: succeeds("alone", "topic", "create", "t", "--partitions", "1"))
+        wait_for("the node", lambda: succeeds("alone", "topic", "create", "t", "--partitions", "1", "--if-not-exists"))
         highwater("alone", "topic", "produce", "t", *PATIENT, input=RECORDS)
         podman("stop", "alone")
         self.assertEqual(podman("inspect", "--format={{.State.ExitCode}}", "alone"), "0\n")
@@ -101,7 +101,7 @@ class UnderPodman(unittest.TestCase):
         def partition(container):
             return json.loads(highwater(container, "topic", "describe", "t", "--json", *PATIENT))[0]["partitions"][0]
 
-        wait_for("three brokers", lambda: succeeds(one, "topic", "create", "t", "--partitions", "1"))
+        wait_for("three brokers", lambda: succeeds(one, "topic", "create", "t", "--partitions", "1", "--if-not-exists"))
         kcat("127.0.0.1:19091", "-P", "-t", "t", "-X", "enable.idempotence=true", input=RECORDS)
         leader = names.pop(partition(two)["leader"] - 1)
         podman("kill", leader)

@@ -176,7 +176,7 @@ class Story:
     def lose_cluster(self):
         self.fleet.command("acl", "create", "--principal", "User:alice", "--topic", "private", "--operation", "read")
         (self.home / "password").write_text(SECRET)
-        self.fleet.command("user", "create", "alice", "--new-password-file", self.home / "password")
+        self.fleet.command("user", "create", "alice", "--replace", "--new-password-file", self.home / "password")
         with contextlib.closing(self.fleet.consumer("readers")) as consumer:
             self.fleet.until("a commit", lambda: consumer.commit(offsets=[TopicPartition(TOPIC, 1, 17)], asynchronous=False))
         self.fleet.create("plain")
