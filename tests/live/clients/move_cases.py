@@ -216,13 +216,19 @@ def refusal_names_leader(fleet):
     fleet.lead(2, topic)
     old, new, name = fleet.nodes[1], fleet.nodes[2], bytes([len(topic) + 1]) + topic.encode()
     request = struct.pack(">hhihbbhib", 0, 10, 1, -1, 0, 0, 1, 1000, 2) + name + struct.pack(">bi", 2, 0) + b"\x02x\0\0\0"
-    with socket.create_connection((old.host, old.client), timeout=fleet.patience_s) as conn:
-        conn.sendall(struct.pack(">i", len(request)) + request)
-        answer = read(conn, struct.unpack(">i", read(conn, 4))[0])
-    (error,) = struct.unpack_from(">h", answer, 11 + len(name))
-    assert error == KafkaError.NOT_LEADER_FOR_PARTITION, f"the old leader answers with error {error}"
     endpoint = struct.pack(">ib", 2, len(new.host) + 1) + new.host.encode() + struct.pack(">i", new.client)
-    assert endpoint in answer, "the refusal lacks the new leader's address"
+
+    def names_leader():
+        with socket.create_connection((old.host, old.client), timeout=fleet.patience_s) as conn:
+            conn.sendall(struct.pack(">i", len(request)) + request)
+            answer = read(conn, struct.unpack(">i", read(conn, 4))[0])
+        (error,) = struct.unpack_from(">h", answer, 11 + len(name))
+        if error != KafkaError.NOT_LEADER_FOR_PARTITION:
+            raise Unready(f"it answers with error {error}")
+        return endpoint in answer
+
+    # A shard learns of the new leader later than the control core, which `lead` has asked.
+    fleet.until("the old leader to refuse with the new one's address", names_leader)
 
 
 def consumer_follows_leader(fleet):

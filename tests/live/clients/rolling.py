@@ -95,7 +95,11 @@ def create_topic(admin, topic):
 
 
 def are_in_sync(admin):
-    topic = admin.list_topics(TOPIC, timeout=PATIENCE_S).topics[TOPIC]
+    try:
+        topic = admin.list_topics(TOPIC, timeout=10).topics[TOPIC]
+    except KafkaException:
+        # The client has asked over a connection to a node that has restarted since.
+        return False
     isrs = [len(partition.isrs) for partition in topic.partitions.values()]
     return len(isrs) == PARTITIONS and all(size == 3 for size in isrs)
 
