@@ -2,7 +2,7 @@
 
 use highwater_sim::rafts::{self, RaftRunCounts};
 
-use crate::{check_determinism, check_paths, share_of};
+use crate::{check_determinism, check_paths, runs_all_seeds, share_of};
 
 #[test]
 fn a_seed_of_the_raft_group_is_one_run() {
@@ -15,7 +15,12 @@ fn a_seed_of_the_raft_group_is_one_run() {
 #[test]
 fn the_raft_group_keeps_every_rule_and_every_path_is_reached() {
     let mut counts = RaftRunCounts::default();
-    for seed in 0..share_of(40) {
+    for seed in 0..400 {
+        // One seed in twenty reaches the rarest path, so forty can all miss it.
+        let lacks_path = runs_all_seeds() && counts.named().into_iter().any(|(_, count)| count == 0);
+        if seed >= share_of(40) && !lacks_path {
+            break;
+        }
         let outcome = rafts::run(seed, None, false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         counts.add(&outcome.counts);
