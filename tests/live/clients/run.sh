@@ -113,7 +113,7 @@ run_client() {
       ;;
     rskafka)
       if (cd "$repository" && timeout --kill-after=10 1200 \
-        cargo run --quiet --locked -p highwater-rskafka -- "$bootstrap" >&2); then
+        cargo run --quiet --locked --manifest-path tests/live/clients/rskafka/Cargo.toml -- "$bootstrap" >&2); then
         echo "ok      rskafka: every codec, headers, tombstones, 1 MiB, offsets, topics" > "$results/$name"
       else
         why="see above"
