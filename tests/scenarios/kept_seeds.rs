@@ -124,7 +124,7 @@ fn each_switch_takes_effect_and_each_past_bug_is_reached() {
         std::fs::write(FILE, comments.chain(lines).collect::<String>()).unwrap();
     } else if !stale.is_empty() {
         // The harness would hide what `eprintln!` writes in a test that passes.
-        let advice = "`RENEW_SEEDS=1 cargo test --test scenarios kept_seeds` renews them";
+        let advice = "`RENEW_SEEDS=1 cargo test -p highwater-sim kept_seeds` renews them";
         writeln!(std::io::stderr(), "the seeds of {stale:?} are stale; {advice}").unwrap();
     }
     assert!(unreached.is_empty(), "a search of up to {RUNS_MAX} runs has not reached {unreached:?}");

@@ -137,7 +137,7 @@ impl fmt::Display for SimRun {
             Self::Log(seed) => ("log", seed),
             Self::Raft(seed) => ("raft", seed),
         };
-        write!(f, "cargo run --release --bin highwater-sim -- --node {node} --seed {seed} --trace")
+        write!(f, "cargo run --release -p highwater-sim -- --node {node} --seed {seed} --trace")
     }
 }
 

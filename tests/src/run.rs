@@ -85,7 +85,7 @@ impl fmt::Display for RunParams {
         let loss = if self.allows_loss { " --allow-loss" } else { "" };
         write!(
             f,
-            "cargo run --release --bin highwater-sim -- {option} {name} --seed {seed} --swarm {swarm}{loss} --trace"
+            "cargo run --release -p highwater-sim -- {option} {name} --seed {seed} --swarm {swarm}{loss} --trace"
         )
     }
 }
