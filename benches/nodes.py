@@ -1,1 +1,1 @@
-../tests/live/clients/nodes.py
+../tests/live/clients/harness/nodes.py

@@ -1,5 +1,5 @@
 //! Producers, a consumer, a group's member with transactions and a queue's worker, of a node or of a `Remote`. They note
-//! what they are told, for the checks of `tests/live/clients/mayhem_handles.py`.
+//! what they are told, for the checks of `tests/live/clients/faults/mayhem_handles.py`.
 //!
 //! The producers write orders. The members bill each order in a transaction, the workers take each as a job, and the
 //! consumer reads orders and invoices. The test steers them by files in the folder of the notes.

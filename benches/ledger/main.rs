@@ -1,4 +1,4 @@
-//! A ledger as a replicated service, for `benches/beside.py aeron` and `tests/live/clients/services.py`.
+//! A ledger as a replicated service, for `benches/beside.py aeron` and `tests/live/clients/faults/services.py`.
 //!
 //! `ledger serve` takes the arguments of `highwater serve`, and runs a node with the service. The variables
 //! `LEDGER_PARTITIONS` and `LEDGER_DURABILITY` describe its topic. With `LEDGER_NOTES`, a folder, the node also runs the

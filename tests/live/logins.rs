@@ -1,4 +1,4 @@
-//! Users and ACLs on real nodes, through the command line. `clients/security.py` covers other clients.
+//! Users and ACLs on real nodes, through the command line. `clients/access/security.py` covers other clients.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

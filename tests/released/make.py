@@ -28,7 +28,7 @@ from confluent_kafka.admin import (  # noqa: E402
     NewTopic,
     ResourceType,
 )
-from nodes import PATIENCE_S, Node, wait_for  # noqa: E402
+from harness.nodes import PATIENCE_S, Node, wait_for  # noqa: E402
 
 # Stored in the directories of clusters, so the tests have to use them too.
 PEERS = [f"127.77.0.{number}:9093" for number in (1, 2, 3)]

@@ -1,4 +1,4 @@
-//! The broker's command line. `tests/live/clients/mqtt.py` has its clients.
+//! The broker's command line. `tests/live/clients/mqtt_broker/mqtt.py` has its clients.
 
 #[test]
 fn a_bad_address_is_refused_by_name() {

@@ -77,7 +77,7 @@ start_members() {
   local name=$1 variant
   shift
   for variant in "$@"; do
-    run_script "$name.$variant" "$python" -u "$here/group_checks.py" "$bootstrap" "$variant" &
+    run_script "$name.$variant" "$python" -u "$here/libraries/group_checks.py" "$bootstrap" "$variant" &
   done
 }
 
@@ -89,14 +89,14 @@ run_client() {
   esac
   case $name in
     confluent)
-      run_script "$name.share" "$python" -u "$here/share_checks.py" "$bootstrap" &
-      run_script "$name" "$python" -u "$here/confluent_client.py" "$bootstrap"
+      run_script "$name.share" "$python" -u "$here/libraries/share_checks.py" "$bootstrap" &
+      run_script "$name" "$python" -u "$here/libraries/confluent_client.py" "$bootstrap"
       ;;
-    kafka-python) run_script "$name" "$python" -u "$here/kafka_python_client.py" "$bootstrap" ;;
-    aiokafka) run_script "$name" "$python" -u "$here/aiokafka_client.py" "$bootstrap" ;;
+    kafka-python) run_script "$name" "$python" -u "$here/libraries/kafka_python_client.py" "$bootstrap" ;;
+    aiokafka) run_script "$name" "$python" -u "$here/libraries/aiokafka_client.py" "$bootstrap" ;;
     kcat)
       if command -v kcat > /dev/null; then
-        run_script "$name" "$python" -u "$here/kcat_client.py" "$bootstrap"
+        run_script "$name" "$python" -u "$here/libraries/kcat_client.py" "$bootstrap"
       else
         why="not installed (Debian: apt-get install kcat)"
       fi
@@ -108,7 +108,7 @@ run_client() {
         why="npm could not install it"
       else
         start_members "$name" "$name"
-        run_script "$name" "$python" -u "$here/kafkajs_client.py" "$bootstrap"
+        run_script "$name" "$python" -u "$here/libraries/kafkajs_client.py" "$bootstrap"
       fi
       ;;
     rskafka)
@@ -149,7 +149,7 @@ run_client() {
   if [ -n "$why" ]; then echo "FAILED  $name: $why" > "$results/$name"; fi
 }
 
-export PYTHONPATH=$here PYTHONDONTWRITEBYTECODE=1 LIVE_NODE_MODULES=$tools/node_modules
+export PYTHONDONTWRITEBYTECODE=1 LIVE_NODE_MODULES=$tools/node_modules
 # Each has topics of its own, and waits for the node most of the time: they run at once.
 for client in "${clients[@]}"; do run_client "$client" & done
 wait

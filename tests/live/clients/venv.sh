@@ -10,3 +10,7 @@ if ! cmp -s "$here/requirements.txt" "$venv/requirements.txt"; then
   "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$here/requirements.txt"
   cp "$here/requirements.txt" "$venv/requirements.txt"
 fi
+# The scripts import each other by their folders, as in `from harness.nodes import Node`.
+for packages in "$venv"/lib/python*/site-packages; do
+  grep -sqxF "$(realpath "$here")" "$packages/live-clients.pth" || realpath "$here" > "$packages/live-clients.pth"
+done

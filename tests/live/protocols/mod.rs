@@ -1,4 +1,4 @@
-//! Protocols on the cores of a node inside of the test process. `clients/mqtt.py` has a whole broker on them.
+//! Protocols on the cores of a node inside of the test process. `clients/mqtt_broker/mqtt.py` has a whole broker on them.
 
 mod connections;
 mod consumers;

@@ -1,5 +1,5 @@
 //! Replicated services and protocols on nodes inside of the test process, through the public API and the command line.
-//! `clients/services.py` has nodes as processes, under faults.
+//! `clients/faults/services.py` has nodes as processes, under faults.
 
 mod faults;
 mod pushes;

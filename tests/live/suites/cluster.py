@@ -7,8 +7,8 @@ import tempfile
 import typing
 
 from confluent_kafka.admin import AdminClient, ScramCredentialInfo, ScramMechanism, UserScramCredentialUpsertion
-from harness import LOGS, call
-from nodes import PATIENCE_S, Nodes, free_addresses, wait_for
+from processes import LOGS, call
+from harness.nodes import PATIENCE_S, Nodes, free_addresses, wait_for
 
 USER, PASSWORD = "suites", "a-password-of-the-suites"
 PROTOCOLS = ("PLAINTEXT", "SASL_PLAINTEXT", "SSL", "SASL_SSL")

@@ -7,7 +7,7 @@ import sys
 from xml.etree import ElementTree
 
 from cluster import running
-from harness import TOOLS, call, fill_once, in_parallel, run_logged
+from processes import TOOLS, call, fill_once, in_parallel, run_logged
 from kafka_python import PYTEST, result_of
 
 NAME = "confluent-kafka"

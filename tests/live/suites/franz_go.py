@@ -4,7 +4,7 @@ import pathlib
 import re
 
 from cluster import PASSWORD, USER, running
-from harness import CLIENTS, TOOLS, Result, call, in_parallel, run_logged
+from processes import CLIENTS, TOOLS, Result, call, in_parallel, run_logged
 
 NAME = "franz-go"
 PACKAGE = "github.com/twmb/franz-go/pkg/kgo"

@@ -9,7 +9,7 @@ import sys
 from xml.etree import ElementTree
 
 from cluster import PASSWORD, USER, running
-from harness import HERE, TOOLS, Result, call, fill_once, in_parallel, run_logged
+from processes import HERE, TOOLS, Result, call, fill_once, in_parallel, run_logged
 
 NAME = "kafka-python"
 VERSION = importlib.metadata.version(NAME)

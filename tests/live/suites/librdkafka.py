@@ -6,7 +6,7 @@ import re
 import shutil
 
 from cluster import PASSWORD, USER, running
-from harness import CLIENTS, HERE, KAFKA_VERSION, TOOLS, Result, call, fill_once, in_parallel, run_logged
+from processes import CLIENTS, HERE, KAFKA_VERSION, TOOLS, Result, call, fill_once, in_parallel, run_logged
 
 NAME = "librdkafka"
 # It holds librdkafka 2.16. Keep it at the minor version of confluent-kafka in ../clients/requirements.txt.

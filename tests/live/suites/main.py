@@ -14,8 +14,8 @@ import confluent_python
 import franz_go
 import kafka_python
 import librdkafka
-from harness import HERE, LOGS, Result, stop_processes
-from network import Network
+from processes import HERE, LOGS, Result, stop_processes
+from harness.network import Network
 
 # Each module has NAME, `install` (which returns the names of the tests), `build` and `run`.
 SUITES = (franz_go, kafka_python, librdkafka, confluent_python)
