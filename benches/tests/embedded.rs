@@ -84,8 +84,8 @@ fn the_tutorial_on_measuring_runs() {
     assert!(script.contains("127.0.0.1:9092"), "{script}");
     let script = script.replace("127.0.0.1:9092", &engine.addresses().clients.unwrap().to_string());
     // The runs are brief and small. Their nodes leave the cores to other tests, and do not take slow peers for dead.
-    let patient = "cluster.raft.election_timeout_ms=1500";
-    let cluster = format!("--set {SMALL} --peer-set {SMALL} --set {patient} --peer-set {patient}");
+    let patient = include_str!("../../tests/live/harness/timeouts.txt").lines();
+    let cluster = String::from_iter(patient.chain([SMALL]).map(|it| format!(" --set {it} --peer-set {it}")));
     let brief = format!(
         r#"highwater-bench() {{
           case "$1 $2" in

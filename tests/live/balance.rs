@@ -19,9 +19,7 @@ fn fleet(name: &str, seeds: usize, racks: &str, settings: &[(&str, &str)]) -> Ve
         home.change("cores.shard_count", "1");
         home.change("cluster.balance", "auto");
         let home = if rack == '-' { home } else { home.set("cluster.rack", &rack.to_string()) };
-        let home = home
-            .set("cluster.raft.election_timeout_ms", "1000")
-            .set("cluster.balancer.disk_percent_max", "100");
+        let home = home.set("cluster.balancer.disk_percent_max", "100");
         settings.iter().fold(home, |home, (key, value)| home.set(key, value))
     };
     fleet.homes.into_iter().zip(racks.chars()).map(prepare).collect()

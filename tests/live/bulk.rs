@@ -2,26 +2,16 @@
 //! and a change of the shard count, and `log inspect` must be able to check them.
 
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 use std::process::Command;
 
 use highwater_shards::refusals::Feature;
 
-use crate::node::{Home, http_get, wait_for};
+use crate::node::{Home, adopted_files, http_get, wait_for};
 use crate::records::{Producer, batch};
 use crate::wire::{Conn, NONE};
 
 fn value(partition: i32, offset: i64) -> Vec<u8> {
     format!("{partition}:{offset:07} ").repeat(5000).into_bytes()
-}
-
-pub fn adopted_files(home: &Home) -> Vec<PathBuf> {
-    let list = |folder: PathBuf| std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    let is_adopted = |name: &str| name.contains("-j") && name.ends_with(".log");
-    list(home.data.join("partitions"))
-        .flat_map(list)
-        .filter(|path| is_adopted(&path.file_name().unwrap().to_string_lossy()))
-        .collect()
 }
 
 fn check(home: &Home, records: i64) {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
 
+use crate::harness::load::Stop;
 use crate::network::Network;
-use crate::replication::Stop;
 
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const TCP: u8 = 6;

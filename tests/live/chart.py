@@ -18,6 +18,7 @@ from unittest import mock
 
 import kubernetes_validate
 import yaml
+from clients.harness.nodes import TIMEOUTS
 from containers import (
     ENV,
     REPOSITORY,
@@ -37,7 +38,7 @@ MANUAL = (REPOSITORY / "docs/kubernetes.md").read_text()
 IMAGE = "--set=image.repository=registry.example/highwater"
 PATIENT = f"--timeout={SECONDS_MAX}"
 # A slow machine must not fence nodes that are alive.
-SMALL = "config.profile=dev,config.cluster.raft.election_timeout_ms=1500"
+SMALL = ",".join(f"config.{setting}" for setting in ("profile=dev", *TIMEOUTS))
 RELEASED_CHART = "dd2c0d76", "tuning/chart", "tuning/monitoring"
 TLS = {"tls": {"enabled": True, "existingSecret": "highwater-tls"}}
 NODE_PORTS = {"outside": {"enabled": True, "type": "NodePort", "host": "192.0.2.1", "allowAnonymous": True}}

@@ -9,8 +9,7 @@ use kafka_protocol::protocol::StrBytes;
 
 use crate::node::{Home, wait_for};
 use crate::records::{Producer, batch};
-use crate::restart::config;
-use crate::wire::{Conn, EARLIEST, LATEST, NONE};
+use crate::wire::{Conn, EARLIEST, LATEST, NONE, config};
 
 const INVALID_TIMESTAMP: i16 = 32;
 const AHEAD_MAX: &str = "message.timestamp.after.max.ms";

@@ -7,6 +7,7 @@ A few programs of this host stand in for the base image, and the binary under te
 import contextlib
 import ctypes
 import errno
+import functools
 import itertools
 import json
 import os
@@ -16,11 +17,12 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 import urllib.error
 import urllib.request
 from pathlib import Path
+
+from clients.harness import nodes
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 TUNING = REPOSITORY / "tuning"
@@ -31,6 +33,7 @@ BASE_PROGRAMS = ["sh", "chmod", "cp", "grep", "install", "mv", "seq", "sleep", "
 BASE_LIBRARIES = r"(ld-linux.*|libc|libm|libgcc_s)\.so\.\d"
 # This limit only ends what hangs.
 SECONDS_MAX = 300
+wait_for = functools.partial(nodes.wait_for, patience_s=SECONDS_MAX, rest_s_max=0.1)
 CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWPID = 0x20000, 0x4000000, 0x20000000
 LIBC, SECCOMP = ctypes.CDLL(None), ctypes.CDLL("libseccomp.so.2")
 
@@ -65,13 +68,6 @@ def run(*command, status=0, env=ENV, **options):
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=2 * SECONDS_MAX, check=False, **options)
     assert done.returncode == status, f"{command} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
     return done.stderr if status else done.stdout
-
-
-def wait_for(what, condition):
-    deadline = time.monotonic() + SECONDS_MAX
-    while not condition():
-        assert time.monotonic() < deadline, f"waited in vain for {what}"
-        time.sleep(0.1)
 
 
 def get(url, headers=None, tls=None):

@@ -1,45 +1,16 @@
 //! Tests what an operator and an application see of damaged segments, and the commands that repair or give them up.
 
 use std::fs;
-use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
 use crate::cluster::Fleet;
-use crate::node::{Home, Node, http_get, wait_for, without_own_settings};
+use crate::harness::commands::{DAMAGED, REFUSED, ends, run_with};
+use crate::node::{Home, Node, http_get, wait_for};
 
 const VALUES: [&str; 3] = ["the-first-record", "the-second-record", "the-third-record"];
-pub const REFUSED: i32 = 1;
-pub const DAMAGED: i32 = 6;
-
-/// Runs a command against the node of `home`. Returns its exit status, and what it printed.
-pub fn run_with(home: &Home, line: &str, input: &str) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_highwater"));
-    without_own_settings(&mut command);
-    command
-        .env("HIGHWATER_ADMIN", home.admin.to_string())
-        .env("HIGHWATER_BOOTSTRAP", home.client.to_string());
-    command.env("XDG_CONFIG_HOME", &home.root).current_dir(&home.root).args(line.split(' '));
-    let mut child =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-    let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    println!("$ highwater {line}\n{said}");
-    (output.status.code().unwrap(), said.into_owned())
-}
-
-#[track_caller]
-pub fn ends(home: &Home, line: &str, status: i32, words: &str) {
-    let (ended, said) = run_with(home, line, "");
-    assert!(
-        ended == status && said.contains(words),
-        "{line}: expected status {status} and `{words}`: {ended}"
-    );
-}
 
 /// Creates the topic `t`, and writes each of [`VALUES`] as a batch of its own.
 fn fill(home: &Home, replicas: usize) {
@@ -115,7 +86,7 @@ fn a_single_node_names_its_loss_until_the_file_is_restored_or_the_records_are_gi
 
 #[test]
 fn three_nodes_repair_each_other_and_give_up_only_what_none_has() {
-    let fleet = Fleet::new("damage-three", 3).patient();
+    let fleet = Fleet::new("damage-three", 3);
     let homes = &fleet.homes;
     let nodes = fleet.start();
     fill(&homes[0], 3);

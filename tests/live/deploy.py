@@ -8,20 +8,19 @@ kubernetes-validate from PyPI.
 import contextlib
 import json
 import os
-import random
 import re
 import socket
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 import urllib.request
 from pathlib import Path
 
 import kubernetes_validate
 import yaml
-from containers import PROFILE, confine
+from clients.harness.nodes import free_addresses
+from containers import PROFILE, confine, wait_for
 
 HERE = Path(__file__).resolve().parent
 TUNING = HERE.parent.parent / "tuning"
@@ -34,16 +33,6 @@ def run(*command, status=0, env=None, **options):
     done = subprocess.run(command, env=ENV | (env or {}), capture_output=True, text=True, timeout=600, **options)
     assert done.returncode == status, f"{command} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
     return done.stdout
-
-
-def free_addresses(count):
-    """Returns addresses below the ephemeral ports, so that the kernel gives none of them away before the node binds it."""
-    found, ports = [], iter(random.sample(range(15_000, 31_000), 16_000))
-    while len(found) < count:
-        port = next(ports)
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            found.append(f"127.0.0.1:{port}")
-    return found
 
 
 class Deploy(unittest.TestCase):
@@ -66,10 +55,8 @@ class Deploy(unittest.TestCase):
 
         with subprocess.Popen(command, env=ENV, stdout=subprocess.DEVNULL, preexec_fn=confine) as node:
             try:
-                deadline = time.monotonic() + 300
-                while not get("/readyz"):
-                    self.assertTrue(node.poll() is None and time.monotonic() < deadline, "the node did not get ready")
-                    time.sleep(0.1)
+                wait_for("the node to be ready", lambda: node.poll() is not None or get("/readyz"))
+                self.assertIsNone(node.poll(), "the node has ended")
                 yield kafka, get
             finally:
                 node.terminate()
@@ -79,10 +66,7 @@ class Deploy(unittest.TestCase):
         with self.confined_node() as (kafka, get):
             run(BINARY, "topic", "create", "t", "-p", "1", "-r", "1", "-b", kafka)
             run(BINARY, "topic", "produce", "t", "-b", kafka, input="hello\n")
-            deadline = time.monotonic() + 300
-            while '"hello"' not in (get("/api/messages?name=t") or ""):
-                self.assertLess(time.monotonic(), deadline, "the page does not show the record")
-                time.sleep(0.1)
+            wait_for("the page to show the record", lambda: '"hello"' in (get("/api/messages?name=t") or ""))
             self.assertIn('highwater_io_backend{backend="uring"} 1', get("/metrics"))
 
     def test_the_profile_and_the_unit_allow_the_calls_of_both_back_ends(self):

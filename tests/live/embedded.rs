@@ -41,6 +41,7 @@ impl Drop for Broker {
 fn a_broker_with_an_engine_inside_loses_nothing_when_one_of_three_dies() {
     const RECORDS: &str = "30000";
     let (binary, home, port) = (example("broker"), Home::new("broker"), free_ports(6).to_string());
+    home.turn.admit_cluster();
     let run = |command: &str, argument: &str| {
         let mut run = Command::new(&binary);
         without_own_settings(&mut run);
@@ -70,6 +71,7 @@ fn a_broker_with_an_engine_inside_loses_nothing_when_one_of_three_dies() {
 #[test]
 fn a_gateway_answers_a_line_and_stops_cleanly_on_sigterm() {
     let (binary, home, port) = (example("gateway"), Home::new("gateway"), free_ports(9));
+    home.turn.admit_cluster();
     let mut gateways = [1, 2, 3].map(|id: u16| {
         let arguments = [id.to_string(), port.to_string()];
         Broker(Command::new(&binary).args(arguments).current_dir(&home.root).spawn().unwrap())

@@ -9,11 +9,12 @@ use std::time::Instant;
 
 use kafka_protocol::messages::ProduceRequest;
 
-use crate::cluster::{Fleet, cluster, wait_for_leader};
-use crate::members::{is_fenced, status};
+use crate::cluster::{Fleet, cluster, is_fenced, wait_for_leader};
+use crate::harness::load::{metadata, wait_in_sync};
+use crate::harness::turns::Turn;
+use crate::members::status;
 use crate::node::{Home, Node, wait_for};
 use crate::records::{Producer, batch};
-use crate::replication::{metadata, wait_in_sync};
 use crate::wire::{Conn, NONE, produce_request};
 
 const TOPIC: &str = "many";
@@ -173,16 +174,19 @@ fn kill_who_leads_all(is_metadata_leader: bool) {
 
 #[test]
 fn partitions_of_a_killed_node_are_led_by_others() {
+    let _turn = Turn::alone_with_defaults();
     kill_who_leads_all(false);
 }
 
 #[test]
 fn partitions_of_a_killed_node_that_led_the_metadata_are_led_by_others() {
+    let _turn = Turn::alone_with_defaults();
     kill_who_leads_all(true);
 }
 
 #[test]
 fn a_node_that_is_told_to_stop_hands_its_partitions_over_before_it_ends() {
+    let _turn = Turn::alone_with_defaults();
     let mut cluster = Cluster::start("handover", false);
     let victim = cluster.victim;
     let client = cluster.home(cluster.leader).client;

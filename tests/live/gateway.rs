@@ -15,8 +15,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::serve::{Done, INPUT, NODES, OUTPUT, PARTITIONS, address};
+use crate::harness::load::isr_sizes;
 use crate::node::{Home, PATIENCE, free_ports, wait_for};
-use crate::replication::isr_sizes;
 
 /// Each round of a client has one line for each of so many keys, which reach all partitions.
 const KEYS: usize = 30;
@@ -33,6 +33,7 @@ impl Gateway {
     fn start(id: u16, port: u16, home: &Home) -> Self {
         let mut config = serve::configure(id, port, home.data.join(id.to_string()));
         config.profile = Some(Profile::Dev);
+        home.set_timeouts(&mut config);
         let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(serve::run(config, address(port, id), async { _ = stopped.await }));
         Self { id, port, stop, task }

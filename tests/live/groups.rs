@@ -81,7 +81,7 @@ fn offsets_are_reset_only_with_execute_and_only_without_members() {
 
 #[test]
 fn the_coordinator_reports_lag_over_partitions_of_all_nodes() {
-    let fleet = Fleet::new("lag", 3).patient();
+    let fleet = Fleet::new("lag", 3);
     let mut nodes = fleet.start();
     let homes = &fleet.homes;
     wait_for_leader(&homes.iter().collect::<Vec<_>>());
@@ -103,7 +103,7 @@ fn the_coordinator_reports_lag_over_partitions_of_all_nodes() {
 
 #[test]
 fn list_and_describe_wait_for_the_failover_of_a_dead_coordinator() {
-    let homes = Fleet::new("dead-coordinator", 3).patient().homes;
+    let homes = Fleet::new("dead-coordinator", 3).homes;
     let mut nodes: Vec<_> = homes.iter().map(Home::spawn).collect();
     wait_for_leader(&homes.iter().collect::<Vec<_>>());
     let wait_in_sync = || {

@@ -85,8 +85,7 @@ fn users_and_acls_are_edited_by_the_command_line_and_survive_a_crash() {
 /// Reported for other software in redpanda-data/redpanda#9567 and apache/kafka#23430.
 #[test]
 fn a_new_user_of_any_name_logs_in_at_every_node_at_once() {
-    let patient = |home| secured(home).set("cluster.raft.election_timeout_ms", "2000");
-    let homes: Vec<Home> = Fleet::new("new-user", 3).homes.into_iter().map(patient).collect();
+    let homes: Vec<Home> = Fleet::new("new-user", 3).homes.into_iter().map(secured).collect();
     let _nodes: Vec<_> = homes.iter().map(Home::spawn).collect();
     wait_for_leader(&homes.iter().collect::<Vec<_>>());
     for (at, name) in ["CN=a,O=b", "jörg@例.example", "a+b/c=2C"].into_iter().enumerate() {

@@ -14,7 +14,8 @@ use highwater::runtime::swim::{Swim, bind};
 use highwater::swim::{Event, Keyring, Status, SwimConfig};
 use serde_json::Value;
 
-use crate::cluster::{Fleet, cluster, highwater, wait_for_leader};
+use crate::cluster::{Fleet, highwater, is_fenced, wait_for_leader};
+use crate::harness::turns::Turn;
 use crate::node::{Home, PATIENCE, http_get, wait_for};
 
 const MEMBERS: usize = 50;
@@ -104,6 +105,7 @@ async fn measure(what: &str, config: impl Fn(SwimConfig) -> SwimConfig) {
 
 #[test]
 fn fifty_members_in_one_process_join_idle_and_see_a_death() {
+    let _turn = Turn::alone_with_defaults();
     let run = |what, config: fn(SwimConfig) -> SwimConfig| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         tokio::task::LocalSet::new().block_on(&runtime, measure(what, config));
@@ -129,12 +131,6 @@ pub fn status(home: &Home, node: usize) -> Option<String> {
     of.map(|member| member["status"].as_str().unwrap().to_owned())
 }
 
-pub fn is_fenced(home: &Home, node: usize) -> Option<bool> {
-    let view = cluster(home)?;
-    let mut all = view["nodes"].as_array().into_iter().flatten();
-    all.find(|info| info["id"] == node).and_then(|info| info["fenced"].as_bool())
-}
-
 /// Waits until every one of these nodes sees the nodes 1 to `count` alive, and none of them fenced.
 fn wait_for_members(homes: &[&Home], count: usize) {
     wait_for("all members alive everywhere", || {
@@ -149,6 +145,7 @@ fn wait_for_members(homes: &[&Home], count: usize) {
 
 #[test]
 fn a_killed_node_is_seen_fenced_and_back_after_its_restart() {
+    let _turn = Turn::alone_with_defaults();
     let fleet = Fleet::new("gossip", 3);
     let mut nodes = fleet.start();
     let homes: Vec<&Home> = fleet.homes.iter().collect();
@@ -194,6 +191,7 @@ fn a_killed_node_is_seen_fenced_and_back_after_its_restart() {
 
 #[test]
 fn a_node_that_was_stopped_for_five_seconds_is_back_by_itself() {
+    let _turn = Turn::alone_with_defaults();
     let fleet = Fleet::new("stopped", 3);
     let nodes = fleet.start();
     let homes: Vec<&Home> = fleet.homes.iter().collect();

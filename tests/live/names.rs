@@ -13,7 +13,7 @@ fn a_node_whose_name_still_gives_its_old_address_corrects_it() {
     let (old, own) = ("10.9.1.3", network.address(1));
     let mut home = Home::new("names")
         .set("profile", "dev")
-        .set("cluster.mode", "cluster")
+        .in_cluster()
         .set("cluster.cluster_addr", "0.0.0.0:9093")
         .set("cluster.cluster_addr_advertised", "pod.test:9093")
         .set("cluster.seeds", "pod.test:9093")

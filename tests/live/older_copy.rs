@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use rustix::process::Signal;
 
 use crate::cluster::{Fleet, SHORT_WAIT_MS, highwater, topics, wait_for_leader};
+use crate::harness::load::{create, isr_sizes, leader_of, wait_in_sync};
 use crate::node::{Node, http_get, wait_for};
 use crate::own_files::copy;
 use crate::records::{Producer, batch};
-use crate::replication::{create, isr_sizes, leader_of, wait_in_sync};
 use crate::wire::{Conn, NONE};
 
 /// No machine is slow enough to reach this wait.

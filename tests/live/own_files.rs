@@ -10,9 +10,9 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::cluster::{Fleet, cluster, highwater, topics, wait_for_leader};
+use crate::harness::load::{isr_sizes, leader_of};
 use crate::node::{Home, Node, http_get, wait_for};
 use crate::records::{Producer, batch};
-use crate::replication::{isr_sizes, leader_of};
 use crate::wire::{Conn, NONE};
 
 const FILES: [&str; 11] = [

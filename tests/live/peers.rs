@@ -10,9 +10,9 @@ use highwater::net::auth::HELLO_LEN;
 use highwater::{Engine, GroupEvent, Record, Start, Topic};
 
 use crate::capture::Capture;
+use crate::harness::load::{Cluster, LANES, TOPIC, under_load, wait_in_sync};
 use crate::network::Network;
 use crate::node::{Home, PATIENCE, sum, total, wait_for};
-use crate::replication::{Cluster, LANES, TOPIC, under_load, wait_in_sync};
 
 const SECRET: &str = "a secret of the live tests";
 const NEW_SECRET: &str = "the new secret of the live tests";
@@ -40,7 +40,7 @@ fn start(network: &Network, home: &Home, setting: &str) -> [Engine; 3] {
         (cluster.mode, cluster.node_id) = (Mode::Cluster, NodeId(u32::try_from(node).unwrap()));
         (cluster.cluster_addr, cluster.seeds) = (seeds[node - 1], seeds.map(Into::into).into());
         cluster.client_addr.set_ip(network.address(node).into());
-        cluster.raft.election_timeout = std::time::Duration::from_secs(2);
+        home.set_timeouts(&mut config);
         config.admin.addr = None;
         config.security.cluster_secret_file = Some(secret.clone());
         config.storage.data_dir = home.root.join(node.to_string());

@@ -8,6 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::cluster::highwater;
+use crate::harness::turns::Turn;
 use crate::node::{Home, free_ports, http_get, wait_for, without_own_settings};
 use crate::wire::{Conn, NONE};
 
@@ -93,6 +94,7 @@ fn all_that_a_node_prints_is_json_when_it_should_be() {
 
 #[test]
 fn a_development_cluster_goes_on_when_one_of_its_nodes_is_killed_and_starts_it_again() {
+    let _turn = Turn::alone_with_defaults();
     let folder = std::path::Path::new(env!("CARGO_TARGET_TMPDIR"))
         .join(format!("live-dev-kill-{}", std::process::id()));
     let first = free_ports(23);

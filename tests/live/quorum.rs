@@ -3,9 +3,9 @@
 use rustix::process::Signal;
 
 use crate::cluster::highwater;
+use crate::harness::load::{Cluster, TOPIC, leader_of, under_load, wait_in_sync};
 use crate::node::wait_for;
 use crate::records::{Producer, batch};
-use crate::replication::{Cluster, TOPIC, leader_of, under_load, wait_in_sync};
 use crate::wire::{Conn, NONE};
 
 #[test]

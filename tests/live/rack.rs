@@ -9,9 +9,9 @@ use kafka_protocol::messages::FetchResponse;
 use kafka_protocol::protocol::StrBytes;
 
 use crate::cluster::{Fleet, wait_for_leader};
+use crate::harness::load::{Stop, TOPIC, Writer, create, isr_sizes, leader_of, metadata, number};
 use crate::node::{Home, wait_for};
 use crate::records::read_batches;
-use crate::replication::{Stop, TOPIC, Writer, create, isr_sizes, leader_of, metadata, number};
 use crate::wire::{Conn, FETCH_VERSION, NONE, fetch_request};
 
 const LANE: i32 = 0;

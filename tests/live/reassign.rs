@@ -20,11 +20,10 @@ use kafka_protocol::messages::{
 };
 use rustix::process::Signal;
 
-use crate::cluster::{Fleet, wait_for_leader};
-use crate::members::is_fenced;
+use crate::cluster::{Fleet, is_fenced, wait_for_leader};
+use crate::harness::load::{Stop, TOPIC, Writer, check, leader_of, metadata};
 use crate::node::{Home, wait_for};
 use crate::records::{Producer, batch};
-use crate::replication::{Stop, TOPIC, Writer, check, leader_of, metadata};
 use crate::wire::{Conn, NONE, topic_name};
 
 /// Number of partitions that producers keep writing to while replicas are reassigned. The other partitions get no

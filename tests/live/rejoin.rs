@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Fleet, wait_for_leader};
+use crate::harness::load::{Stop, create, leader_of, wait_in_sync};
 use crate::node::{Home, wait_for};
 use crate::records::{Producer, batch};
-use crate::replication::{Stop, create, leader_of, wait_in_sync};
 use crate::wire::{Conn, NONE};
 
 const TOPIC: &str = "busy";

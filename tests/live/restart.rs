@@ -1,30 +1,17 @@
 //! Stops a node cleanly and starts it again on the same data. Topics, configs, records, producer ids and
 //! sequences must all be kept.
 
-use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{DeleteTopicsRequest, DescribeConfigsRequest, MetadataRequest};
-use kafka_protocol::protocol::StrBytes;
+use kafka_protocol::messages::{DeleteTopicsRequest, MetadataRequest};
 
 use crate::node::{Home, http_get};
 use crate::records::{Producer, batch};
 use crate::wire::{
-    Conn, EARLIEST, LATEST, NONE, OUT_OF_ORDER_SEQUENCE, UNKNOWN_TOPIC_OR_PARTITION, topic_name,
+    Conn, EARLIEST, LATEST, NONE, OUT_OF_ORDER_SEQUENCE, UNKNOWN_TOPIC_OR_PARTITION, config, topic_name,
 };
 
 fn record_batch(producer: Producer, text: &str) -> Vec<u8> {
     batch(1_700_000_000_000, producer, &[(Some(b"key"), Some(text.as_bytes()))])
-}
-
-/// Returns the value of a topic's setting.
-pub fn config(conn: &mut Conn, topic: &str, key: &str) -> Option<String> {
-    let resource = DescribeConfigsResource::default()
-        .with_resource_type(2)
-        .with_resource_name(StrBytes::from_string(topic.into()))
-        .with_configuration_keys(Some(vec![StrBytes::from_string(key.into())]));
-    let answer = conn.call(2, &DescribeConfigsRequest::default().with_resources(vec![resource])).unwrap();
-    assert_eq!(answer.results[0].error_code, NONE);
-    answer.results[0].configs.first().and_then(|config| config.value.as_ref().map(ToString::to_string))
 }
 
 #[test]

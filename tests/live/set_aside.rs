@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::cluster::Fleet;
-use crate::damage::{DAMAGED, REFUSED, ends, run_with};
+use crate::harness::commands::{DAMAGED, REFUSED, ends, run_with};
 use crate::node::{Home, http_get, wait_for};
 use crate::wire::Conn;
 

@@ -3,9 +3,9 @@
 use kafka_protocol::messages::ElectLeadersRequest;
 
 use crate::cluster::{Fleet, wait_for_leader};
+use crate::harness::load::{create, leader_of};
 use crate::node::{Home, Node, http_get, wait_for};
 use crate::records::{Producer, batch};
-use crate::replication::{create, leader_of};
 use crate::wire::{Conn, NONE};
 
 const WIDE: usize = 45;

@@ -10,12 +10,11 @@ use std::slice::from_ref;
 
 use kafka_protocol::messages::DeleteTopicsRequest;
 
-use crate::bulk::adopted_files;
 use crate::cluster::{Fleet, highwater, wait_for_leader};
-use crate::disk::{BTRFS, EXT4, FileSystem, SmallDisk, small_disk};
-use crate::node::{Home, total, wait_for};
+use crate::harness::load::{leader_of, wait_in_sync};
+use crate::harness::small_disk::{BTRFS, EXT4, FileSystem, SmallDisk, small_disk};
+use crate::node::{Home, adopted_files, total, wait_for};
 use crate::records::{Producer, batch};
-use crate::replication::{leader_of, wait_in_sync};
 use crate::wire::{Conn, NONE, topic_name};
 
 const XFS: FileSystem = FileSystem { mkfs: &["mkfs.xfs", "-q"], mount_options: "loop" };

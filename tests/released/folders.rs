@@ -110,7 +110,7 @@ fn the_directories_of_a_cluster_open_whole() {
                         .small_journal()
                         .two_shards()
                         .set("profile", "dev")
-                        .set("cluster.mode", "cluster")
+                        .in_cluster()
                         .set("cluster.node_id", &id.to_string())
                         .set("cluster.cluster_addr", &format!("127.77.0.{id}:9093"))
                         .set("cluster.seeds", PEERS)

@@ -5,9 +5,8 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::folders::{read, values};
-use crate::bulk::adopted_files;
 use crate::cluster::highwater;
-use crate::node::{Home, Node, free_port, wait_for};
+use crate::node::{Home, Node, adopted_files, free_port, wait_for};
 
 /// Adds a listener with logins, whose address is noted in the file `sasl`. Clients of the usual one may do everything.
 pub(super) fn with_logins(home: Home) -> Home {

@@ -4,10 +4,9 @@ use highwater::config::{BalanceMode, HostPort, Mode, NodeId, Profile, Secret};
 use highwater::{Config, Engine, Remote};
 use rustix::process::Signal;
 
-use crate::cluster::Fleet;
-use crate::members::is_fenced;
+use crate::cluster::{Fleet, is_fenced};
+use crate::harness::load::wait_in_sync;
 use crate::node::{Home, Node, wait_for};
-use crate::replication::wait_in_sync;
 use crate::wire::Conn;
 
 /// The node that runs in the test's own process.
@@ -55,6 +54,7 @@ impl Mixed {
         let nodes = fleet.homes[..2].iter().map(|home| Some(home.spawn())).collect();
         let addresses = Vec::from_iter(fleet.peers.iter().map(|port| format!("127.0.0.1:{port}")));
         let mut config = config(&fleet.homes[OWN - 1]);
+        fleet.homes[OWN - 1].set_timeouts(&mut config);
         (config.cluster.mode, config.cluster.node_id) = (Mode::Cluster, NodeId(OWN as u32));
         config.cluster.cluster_addr = addresses[OWN - 1].parse().unwrap();
         config.cluster.seeds = addresses.iter().filter_map(|address| HostPort::parse(address)).collect();

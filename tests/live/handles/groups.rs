@@ -11,12 +11,11 @@ use highwater::{
 use kafka_protocol::messages::FindCoordinatorRequest;
 
 use super::fleet::{Alone, Mixed, OWN};
-use crate::cluster::highwater;
-use crate::members::is_fenced;
-use crate::node::wait_for;
+use crate::cluster::{highwater, is_fenced};
+use crate::harness::turns::Turn;
+use crate::node::{PATIENCE, wait_for};
 use crate::wire::{Conn, NONE};
 
-const PATIENCE: Duration = Duration::from_secs(90);
 /// Far more than a handle needs to go around a silent node, and less than the timeout of a request to that.
 const BELOW_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -190,6 +189,7 @@ fn coordinated_by_first(address: SocketAddr, prefix: &str, kind: i8) -> String {
 
 #[test]
 fn requests_to_a_silent_coordinator_go_to_its_successor() {
+    let _turn = Turn::alone_with_defaults();
     let mixed = Mixed::start("silent-coordinator");
     let (engine, remote, own) = (&mixed.engine, mixed.remote(), &mixed.fleet.homes[OWN - 1]);
     mixed.create_on("in", &[[3, 2, 1]], &[]);

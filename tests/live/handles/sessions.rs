@@ -8,8 +8,8 @@ use bytes::Bytes;
 use highwater::{Engine, ErrorKind, Record, Result, Session};
 
 use super::fleet::Mixed;
-use crate::damage::run_with;
-use crate::node::wait_for;
+use crate::harness::commands::run_with;
+use crate::node::{PATIENCE, wait_for};
 use crate::protocols::{Script, Served, receive, send};
 
 fn until_closed(client: &TcpStream) -> Vec<String> {
@@ -178,7 +178,7 @@ fn each_subscriber_hears_once_of_lost_records_and_gets_those_that_replace_them()
     };
     let [ahead, behind] = [(); 2].map(|()| {
         let client = TcpStream::connect(cluster.engine.addresses().protocols[0]).unwrap();
-        client.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+        client.set_read_timeout(Some(PATIENCE)).unwrap();
         assert_eq!(receive(&client).unwrap(), "subscribed");
         client
     });

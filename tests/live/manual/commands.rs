@@ -75,13 +75,14 @@ fn run(page: &str) {
     }
     // A slow machine needs longer than the commands wait by default, and must not fence nodes that are alive.
     let patient = r#"highwater() {
-      if [ "$1" = serve ]; then "$PROGRAM" "$@" --set cluster.raft.election_timeout_ms=1500; else "$PROGRAM" "$@" --timeout 120; fi
+      if [ "$1" = serve ]; then "$PROGRAM" "$@" $TIMEOUTS; else "$PROGRAM" "$@" --timeout 120; fi
     }"#;
     let log = File::create(&home.log).unwrap();
     let mut shell = Command::new("bash");
     without_own_settings(&mut shell);
     shell.args(["-exo", "pipefail", "-c", &format!("{patient}\n{script}")]).current_dir(&home.root);
     shell.env("PROGRAM", env!("CARGO_BIN_EXE_highwater")).env("XDG_CONFIG_HOME", &home.root);
+    shell.env("TIMEOUTS", home.timeout_flags());
     shell.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
     let mut child = shell.process_group(0).spawn().unwrap();
     let status = child.wait().unwrap();

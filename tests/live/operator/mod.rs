@@ -26,13 +26,11 @@ impl Installation {
         for ((id, Home { client, admin, .. }), peer) in (1..).zip(&installation.homes).zip(&peers) {
             let cores =
                 if nodes > 1 { format!("cores: {{shard_count: {}}}\n", 4 - id % 2) } else { String::new() };
-            // The long election timeout keeps a slow machine from fencing nodes that are alive. Replicas have to move
-            // also where the host's disk is rather full.
+            // Replicas have to move also where the host's disk is rather full.
             let config = format!(
                 "profile: dev\n{cores}\
                  cluster: {{mode: {mode}, node_id: {id}, client_addr: '{client}', cluster_addr: '{peer}', \
-                 seeds: {seeds:?}, balance: advise, raft: {{election_timeout_ms: 1500}}, \
-                 balancer: {{disk_percent_max: 100}}}}\n\
+                 seeds: {seeds:?}, balance: advise, balancer: {{disk_percent_max: 100}}}}\n\
                  security: {{cluster_secret_file: secret{id}}}\n\
                  storage: {{data_dir: data{id}, journal_file_bytes: 5MiB}}\n\
                  admin: {{addr: '{admin}', access: open}}\n"
@@ -63,7 +61,9 @@ impl Installation {
     }
 
     fn start(&self, id: usize) -> Node {
-        self.homes[id - 1].spawn_as(self.shell(&format!("exec ./highwater serve --config node{id}.yaml")))
+        let home = &self.homes[id - 1];
+        let timeouts = if self.homes.len() > 1 { home.timeout_flags() } else { String::new() };
+        home.spawn_as(self.shell(&format!("exec ./highwater serve --config node{id}.yaml {timeouts}")))
     }
 
     /// Runs the shell command `line`, and asserts that it exits with `status`. Returns its standard output if `status`

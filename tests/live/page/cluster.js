@@ -12,6 +12,7 @@ const { CompressionTypes, Kafka, Partitioners, logLevel } = require('kafkajs');
 
 // This limit only ends what hangs.
 const PATIENCE_MS = Number(process.env.PATIENCE_MS ?? 180_000);
+const TIMEOUTS = fs.readFileSync(`${__dirname}/../harness/timeouts.txt`, 'utf8').trim().split('\n').map(line => line.split('='));
 const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith('HIGHWATER_')));
 
 async function until(what, check) {
@@ -57,10 +58,10 @@ class Cluster {
         'storage.data_dir': `${this.folder}/${node.id}`, 'security.cluster_secret_file': `${this.folder}/secret`,
         'cluster.mode': 'cluster', 'cluster.node_id': node.id, 'cluster.rack': `rack-${'abc'[node.id - 1]}`,
         'cluster.client_addr': node.kafka, 'cluster.cluster_addr': node.peers, 'cluster.seeds': this.nodes.map(seed => seed.peers),
-        'cluster.replication.catch_up_bytes_per_second': '1MiB', 'cluster.raft.election_timeout_ms': 2000,
+        'cluster.replication.catch_up_bytes_per_second': '1MiB',
         'cluster.balance': 'advise',
       };
-      const flags = Object.entries(keys).map(([key, value]) => `--set=${key}=${value}`);
+      const flags = [...TIMEOUTS, ...Object.entries(keys)].map(([key, value]) => `--set=${key}=${value}`);
       node.process = spawn(this.binary, flags, { env, stdio: ['ignore', 'ignore', 'inherit'] });
     }
     for (const { id, admin } of this.nodes) {

@@ -34,8 +34,7 @@ fn every_frame_of_a_client_that_has_gone_is_handled() {
     std::io::Write::write_all(&mut client, &b"\0\0\0\x01x".repeat(50)).unwrap();
     drop(client);
     let mut consumer = served.engine.consumer("t").from(Start::Earliest).open().unwrap();
-    while consumer.next().wait_for(std::time::Duration::from_secs(120)).unwrap().unwrap().next_offset() < 50 {
-    }
+    while consumer.next().wait_for(crate::node::PATIENCE).unwrap().unwrap().next_offset() < 50 {}
 }
 
 #[test]

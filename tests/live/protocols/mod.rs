@@ -10,11 +10,10 @@ mod subscriptions;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
 use highwater::{Config, Engine, Protocol, Result, Session, Topic};
 
-use crate::node::Home;
+use crate::node::{Home, PATIENCE};
 
 /// A protocol that is one function.
 #[derive(Clone)]
@@ -49,7 +48,7 @@ impl Served {
 
     pub fn connect(&self) -> TcpStream {
         let client = TcpStream::connect(self.engine.addresses().protocols[0]).unwrap();
-        client.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+        client.set_read_timeout(Some(PATIENCE)).unwrap();
         client
     }
 

@@ -211,12 +211,14 @@ impl Three {
     fn launch_with(&self, at: usize, add_service: fn(Config) -> Serving) -> Engine {
         let more = format!(
             "security: {{cluster_secret: a secret of the live tests}}\n\
-             cluster: {{mode: cluster, node_id: {}, cluster_addr: \"{}\", seeds: {:?}, raft: {{election_timeout_ms: 2000}}}}",
+             cluster: {{mode: cluster, node_id: {}, cluster_addr: \"{}\", seeds: {:?}}}",
             at + 1,
             self.peers[at],
             self.peers
         );
-        let serving = add_service(config(&self.homes[at], &more));
+        let mut config = config(&self.homes[at], &more);
+        self.homes[at].set_timeouts(&mut config);
+        let serving = add_service(config);
         Engine::launch(serving.protocol(([127, 0, 0, 1], 0).into(), || Gateway)).unwrap()
     }
 

@@ -15,8 +15,6 @@ PROTOCOLS = ("PLAINTEXT", "SASL_PLAINTEXT", "SSL", "SASL_SSL")
 SETTINGS = (
     "cluster.topic_defaults.partitions=4",
     "kafka.auto_create_partitions=4",
-    # No suite stops a node, so an election would only mean that the machine is busy.
-    "cluster.raft.election_timeout_ms=2000",
     "security.acl.enabled=true",
     "security.acl.allow_if_no_acl=true",
 )

@@ -7,8 +7,8 @@ import sys
 from xml.etree import ElementTree
 
 from cluster import running
-from processes import TOOLS, call, fill_once, in_parallel, run_logged
 from kafka_python import PYTEST, result_of
+from processes import TOOLS, call, fill_once, in_parallel, run_logged
 
 NAME = "confluent-kafka"
 VARIABLE = "CONFLUENT_KAFKA_SOURCE"

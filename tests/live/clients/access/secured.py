@@ -91,7 +91,6 @@ class Cluster:
         listeners = {name: {"addr": at, "protocol": name} for name, at in self.addresses[number - 1].items()}
         return (
             f"kafka.listeners={json.dumps(listeners)}",
-            "cluster.raft.election_timeout_ms=2000",
             "cluster.groups.first_rebalance_delay_ms=0",
             f"security.tls.cert_file={self.home}/node.pem",
             f"security.tls.key_file={self.home}/node.pem",

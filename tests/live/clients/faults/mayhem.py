@@ -32,7 +32,6 @@ import time
 import traceback
 from collections.abc import Callable
 
-from harness.fleet import ADOPTING, COMPACTED, DEFAULTS, Fleet
 from faults.mayhem_checks import check_replica, describe_standstill
 from faults.mayhem_clients import (
     BRIEF,
@@ -50,10 +49,10 @@ from faults.mayhem_clients import (
 from faults.mayhem_faults import Faults, is_moving
 from faults.mayhem_handles import HandleUsers, notes_folder
 from faults.mayhem_weak import WeakWriter
-from harness.network import Network
-
-from shares.queues import Torture
 from faults.services import LedgerClients, ServiceFaults
+from harness.fleet import ADOPTING, COMPACTED, DEFAULTS, Fleet
+from harness.network import Network
+from shares.queues import Torture
 
 SETTINGS = ADOPTING | {"storage.scrub_interval_ms": 30_000, "cluster.groups.consumer_session_timeout_ms": 10_000}
 SETTINGS |= {"storage.remote.interval_ms": 2000, "storage.remote.delete_delay_ms": 10_000}

@@ -3,9 +3,7 @@
 import sys
 import traceback
 
-from harness.common import same
 from confluent_kafka import TopicPartition
-from harness.fleet import DEFAULTS
 from faults.mayhem_clients import (
     PLAIN,
     PROCESSORS,
@@ -16,6 +14,8 @@ from faults.mayhem_clients import (
     entry,
     partitions_of,
 )
+from harness.common import same
+from harness.fleet import DEFAULTS
 
 from kafka import TopicPartition as Place
 

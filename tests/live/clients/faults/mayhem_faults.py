@@ -7,8 +7,8 @@ import os
 import threading
 import time
 
-from repair import spoil
 from faults.mayhem_clients import RETENTION_S, TABLE, TOPICS
+from repair import spoil
 
 
 def other_cores(fleet, chance):
@@ -88,7 +88,8 @@ class Faults:
     def pause(self, n):
         self.fleet.pause(n)
         self.take_copy(n)
-        self.linger(5)
+        # An election begins within four election timeouts, and some pauses must outlast that.
+        self.linger(9)
         self.fleet.resume(n)
 
     def cut_off(self, n):

@@ -5,7 +5,6 @@ import json
 import subprocess
 from pathlib import Path
 
-from harness.fleet import Fleet, Unready
 from faults.mayhem_laws import (
     INVOICES,
     ORDERS,
@@ -16,6 +15,7 @@ from faults.mayhem_laws import (
     check_that_laws_can_fail,
     unfinished,
 )
+from harness.fleet import Fleet, Unready
 from libraries.share_checks import configure
 
 PRODUCERS = ("patient", "hasty")

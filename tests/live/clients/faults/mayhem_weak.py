@@ -1,8 +1,8 @@
 """The writers of `mayhem.py` whose records some faults may lose. After every other fault, all must be there."""
 
 from confluent_kafka import OFFSET_BEGINNING
-from harness.fleet import DEFAULTS, Unready
 from faults.mayhem_clients import Client, partitions_of
+from harness.fleet import DEFAULTS, Unready
 
 # Leaders change, but only by plan.
 PLANNED = {"election", "drain", "stop", "kill_worker", "pause_workers"}

@@ -20,8 +20,8 @@ import tempfile
 import time
 import traceback
 
-from harness.fleet import SMALL, Fleet
 from faults.mayhem_faults import Faults
+from harness.fleet import SMALL, Fleet
 from harness.network import Network
 
 

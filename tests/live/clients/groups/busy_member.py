@@ -16,8 +16,8 @@ import time
 from confluent_kafka import Consumer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.nodes import PATIENCE_S, Node, wait_for
-from membership.rolling import create_topic
+from harness.nodes import PATIENCE_S, Nodes, wait_for
+from harness.fleet import create_topic
 
 TOPIC, GROUP, PARTITIONS, HEARTBEAT_S = "busy", "readers", 4, 3
 
@@ -90,15 +90,10 @@ def check(node):
 
 def main():
     binary = os.path.abspath(sys.argv[1])
-    with tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home:
+    with tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home, Nodes(pathlib.Path(home), 1) as nodes:
         # A member sends nine heartbeats per session.
         settings = [f"cluster.groups.consumer_session_timeout_ms={9000 * HEARTBEAT_S}"]
-        node = Node(binary, pathlib.Path(home), settings=settings)
-        try:
-            check(node)
-        finally:
-            node.process.kill()
-            node.process.wait()
+        check(nodes.launch(1, binary, settings))
 
 
 if __name__ == "__main__":

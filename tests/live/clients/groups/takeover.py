@@ -18,8 +18,8 @@ import time
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.nodes import PATIENCE_S, Node, free_ports, wait_for
-from membership.rolling import create_topic
+from harness.nodes import DEFAULT_TIMEOUTS, PATIENCE_S, Nodes, wait_for
+from harness.fleet import create_topic
 
 TOPIC, GROUP, PARTITIONS, MEMBERS = "taken", "readers", 6, 2
 # The members commit each record, so on a slow machine they read less than the producer can write.
@@ -69,15 +69,8 @@ class Member:
 
 def main():
     binary = os.path.abspath(sys.argv[1])
-    with tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home:
-        peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        nodes = [Node(binary, pathlib.Path(home), number, peers) for number in (1, 2, 3)]
-        try:
-            take_over(nodes)
-        finally:
-            for node in nodes:
-                node.process.kill()
-                node.process.wait()
+    with tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home, Nodes(pathlib.Path(home), 3, DEFAULT_TIMEOUTS) as cluster:
+        take_over(cluster.start(binary))
 
 
 def coordinator_of(servers, group):
@@ -113,8 +106,6 @@ def join_without_majority(nodes, servers, group):
 
 
 def take_over(nodes):
-    for node in nodes:
-        wait_for("a node to be ready", node.is_ready)
     # Without the client's lines about lost connections, which there must be.
     servers = {"bootstrap.servers": ",".join(f"127.0.0.1:{node.client}" for node in nodes), "log_level": 2}
     admin = AdminClient(servers)

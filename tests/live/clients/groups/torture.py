@@ -33,8 +33,8 @@ from confluent_kafka import Consumer, ConsumerGroupState, KafkaError, KafkaExcep
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.network import Network
-from harness.nodes import PATIENCE_S, Node, wait_for
-from membership.rolling import create_topic
+from harness.nodes import DEFAULT_TIMEOUTS, PATIENCE_S, Nodes, wait_for
+from harness.fleet import create_topic
 
 TOPIC, PARTITIONS, MEMBERS_MAX, RECORDS_PER_SECOND = "tortured", 6, 8, 3
 # The session timeout of all members.
@@ -274,8 +274,6 @@ def check_repeats(groups):
 
 def torture(nodes, network, home, given):
     dice = random.Random(given.seed)
-    for node in nodes:
-        wait_for("a node to be ready", node.is_ready)
     # Without the client's lines about lost connections, which there must be.
     bootstrap = ",".join(f"{node.host}:{node.client}" for node in nodes)
     servers = {"bootstrap.servers": bootstrap, "log_level": 0}
@@ -344,7 +342,7 @@ def torture(nodes, network, home, given):
     all_read = {(group, partition): share(partition) for group in groups.kinds for partition in partitions}
     try:
         wait_for("all records to be committed", lambda: time.sleep(0.5) or committed(readers) == all_read)
-    except SystemExit:
+    except AssertionError:
         found = committed(readers)
         for key, count in all_read.items():
             if found.get(key) != count:
@@ -384,16 +382,16 @@ def main():
     print(f"seed {given.seed}")
     home, network = pathlib.Path(tempfile.mkdtemp(dir=os.path.dirname(given.binary))), Network(3)
     print(f"after a failure, the logs are in {home}", flush=True)
-    peers = [f"{network.host(number)}:9093" for number in (1, 2, 3)]
     settings = [f"cluster.groups.consumer_session_timeout_ms={SESSION_S * 1000}"]
-    nodes = [Node(given.binary, home, n, peers, settings, network.host(n), network.launcher(n)) for n in (1, 2, 3)]
+    cluster = Nodes(home, 3, DEFAULT_TIMEOUTS, network)
     status = 1
     try:
-        torture(nodes, network, home, given)
+        torture(cluster.start(given.binary, settings), network, home, given)
         status = 0
     except BaseException:
         traceback.print_exc()
-    for process in [node.process for node in nodes] + PROCESSES:
+    cluster.kill()
+    for process in PROCESSES:
         process.kill()
         process.wait()
     network.close()

@@ -27,8 +27,8 @@ import traceback
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.nodes import PATIENCE_S, Node, free_ports, wait_for
-from membership.rolling import create_topic
+from harness.nodes import DEFAULT_TIMEOUTS, PATIENCE_S, Nodes, wait_for
+from harness.fleet import create_topic
 
 EVENTS, TABLE, PARTITIONS, WRITERS = "events", "table", 4, 3
 END = b"end"
@@ -201,20 +201,16 @@ def main():
     parser.add_argument("--seed", type=int, default=1)
     options, status = parser.parse_args(), 0
     random.seed(options.seed)
-    with tempfile.TemporaryDirectory(prefix="highwater-transactions-") as folder:
-        home, peers = pathlib.Path(folder), [f"127.0.0.1:{port}" for port in free_ports(3)]
-        nodes = [Node(options.binary, home, n, peers, [f"cluster.rack=rack-{n}"]) for n in (1, 2, 3)]
+    with tempfile.TemporaryDirectory(prefix="highwater-transactions-") as home, Nodes(pathlib.Path(home), 3, DEFAULT_TIMEOUTS) as cluster:
+        nodes = [cluster.launch(n, options.binary, [f"cluster.rack=rack-{n}"]) for n in (1, 2, 3)]
         try:
             torture(nodes, options)
         except BaseException as why:
-            for log in sorted(home.glob("*.log")):
+            for log in sorted(cluster.home.glob("*.log")):
                 print(log.name, *log.read_text().splitlines()[-15:], sep="\n  ", file=sys.stderr)
             traceback.print_exc()
             print(f"FAILED  transactions: {why!r}")
             status = 1
-        for node in nodes:
-            node.process.kill()
-            node.process.wait()
     sys.stdout.flush()
     # Client threads that are still busy after a failure must not keep the process.
     os._exit(status)

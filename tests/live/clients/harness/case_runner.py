@@ -80,7 +80,7 @@ def main(description, default, by_name, alone, prepare=lambda _fleet: None):
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("cases", nargs="*")
     parser.add_argument("--before", type=os.path.abspath, help="another binary, on which the cases run first")
-    parser.add_argument("--clusters", type=int, default=4, help="how many run side by side")
+    parser.add_argument("--clusters", type=int, default=3, help="how many run side by side")
     parser.add_argument("--patience", type=float, default=Fleet.patience_s, help="seconds after which a wait fails")
     parser.add_argument("--folder", help="where the data goes; by default beside the binary")
     parser.add_argument("--keep", action="store_true", help="keep the data and logs of failed cases")

@@ -14,8 +14,7 @@ import time
 import traceback
 from dataclasses import dataclass, field
 
-# A check that takes longer hangs. Far beyond what a slow machine needs.
-PATIENCE_S = 180
+from harness.nodes import PATIENCE_S
 
 CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 
@@ -105,15 +104,6 @@ def same(found, expected, what="records"):
 def shorten(thing):
     text = repr(thing)
     return text if len(text) < 300 else text[:300] + "…"
-
-
-def wait_for(what, look):
-    """Calls `look` until it gives something true. The check's alarm ends it."""
-    while True:
-        found = look()
-        if found:
-            return found
-        time.sleep(0.02)
 
 
 @dataclass(frozen=True)

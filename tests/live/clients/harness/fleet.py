@@ -27,8 +27,8 @@ from confluent_kafka.admin import (
     NewTopic,
     OffsetSpec,
 )
+from harness.nodes import DIRECT, PATIENCE_S, Nodes, wait_for
 from kafka.errors import KafkaError as AdminError
-from harness.nodes import DIRECT, Node, free_ports
 
 from kafka import KafkaAdminClient
 from kafka import TopicPartition as Place
@@ -42,14 +42,9 @@ SMALL = {
 }
 # A shard adopts journal files as segments only if its memory holds more than two of them.
 ADOPTING = SMALL | {"storage.tail_bytes": "3MiB"}
-PATIENT = {
+STEADY = {
     # Beyond this wait an election may lose records, so no machine may be slow enough to reach it.
     "cluster.replication.election_wait_ms": 600_000,
-    # With the defaults, nodes that share few cores with a compiler take each other for dead all the time.
-    "cluster.raft.heartbeat_interval_ms": 200,
-    "cluster.raft.election_timeout_ms": 800,
-    "cluster.swim.ping_interval_ms": 250,
-    "cluster.swim.ping_timeout_ms": 150,
     # Most tests rely on partitions staying where they are.
     "cluster.balance": "advise",
 }
@@ -69,6 +64,15 @@ def has_key(defaults, key):
     return section is not None and (not rest or rest[-1] + ":" in section[0])
 
 
+def create_topic(admin, topic):
+    def exists():
+        # Nodes that have only just started take no replicas yet. An attempt that timed out may still create the topic.
+        failure = admin.create_topics([topic], operation_timeout=60)[topic.topic].exception()
+        return failure is None or failure.args[0].code() == KafkaError.TOPIC_ALREADY_EXISTS
+
+    wait_for("the topic to be created", exists)
+
+
 class Unready(Exception):
     """The cluster cannot answer now. `Fleet.until` asks again."""
 
@@ -79,32 +83,28 @@ class Fleet:
     They run `program`, if there is one that embeds the engine and takes the arguments of `binary serve`."""
 
     # Only ends what hangs.
-    patience_s = 180
+    patience_s = PATIENCE_S
     # The values of `cores.io`, which the nodes take in turn.
     backends = ()
 
     def __init__(self, binary, home, count=3, settings=SMALL, network=None, launcher=(), program=None):
-        self.binary, self.home, self.network, self.nodes, self.down = binary, home, network, {}, set()
+        self.binary, self.home, self.network, self.down = binary, home, network, set()
         self.paused, self.topics = set(), {}
         # Nodes whose journal lost files under them. They may end with status 5 and ask for a restart.
         self.may_end = set()
         home.mkdir(parents=True)
-        hosts = [network.host(n) if network else "127.0.0.1" for n in range(1, count + 1)]
-        peers = [f"{host}:{port}" for host, port in zip(hosts, free_ports(count))] if count > 1 else []
+        self.nodes = Nodes(home, count, network=network)
         # An older binary, on which the tests are seen to fail, is not given keys that it would refuse.
         known = subprocess.run([binary, "config", "show-default"], capture_output=True, text=True, check=True).stdout
-        settings = {key: value for key, value in (PATIENT | settings).items() if has_key(known, key)}
-        for n, host in enumerate(hosts, 1):
+        settings = {key: value for key, value in (STEADY | settings).items() if has_key(known, key)}
+        for n in range(1, count + 1):
             own = settings | {"cores.shard_count": 2 + n % 2}
             if self.backends:
                 own["cores.io"] = self.backends[(n - 1) % len(self.backends)]
-            if peers:
+            if peers := self.nodes.peers:
                 own |= {"cluster.seeds": f"[{','.join(peers[:3])}]", "cluster.rack": f"rack-{n}"}
                 own.setdefault("cluster.topic_defaults.min_insync_replicas", 2)
-            words = [f"{key}={value}" for key, value in own.items()]
-            # In a namespace of its own, a node's admin port is to be reached from the test and on that loopback.
-            where = (network.launcher(n), "0.0.0.0") if network else (launcher,)
-            self.nodes[n] = Node(program or binary, home, n, peers, words, host, *where)
+            self.nodes.launch(n, program or binary, [f"{key}={value}" for key, value in own.items()], launcher)
         self.servers = ",".join(f"{node.host}:{node.client}" for node in self.nodes.values())
         self.client = {"bootstrap.servers": self.servers, "log_level": 0, "enable.metrics.push": False}
         self.client |= {"allow.auto.create.topics": False, "reconnect.backoff.max.ms": 500, "retry.backoff.max.ms": 300}
@@ -181,18 +181,13 @@ class Fleet:
             assert status is None, f"node {n} ended by itself with status {status}: {self.last_lines(n, 2)}"
 
     def until(self, what, look):
-        """Calls `look` until it gives something true, and returns that."""
-        end, why, rest = time.monotonic() + self.patience_s, "", 0.02
-        while time.monotonic() < end:
+        """Waits as `wait_for` does, and fails at once if a node ends by itself."""
+
+        def look_at_living():
             self.check_alive()
-            try:
-                if found := look():
-                    return found
-            except (Unready, KafkaException, AdminError, OSError) as failure:
-                why = f": {failure}"
-            time.sleep(rest)
-            rest = min(rest * 1.5, 0.5)
-        raise AssertionError(f"waited in vain for {what}{why}")
+            return look()
+
+        return wait_for(what, look_at_living, self.patience_s, 0.5, (Unready, KafkaException, AdminError, OSError))
 
     # Commands
 

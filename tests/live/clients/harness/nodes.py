@@ -8,10 +8,14 @@ import subprocess
 import time
 import urllib.request
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import IO, Self, TypeVar
+from typing import IO, Protocol, Self, TypeVar
 
 # Far beyond what a slow machine needs.
-PATIENCE_S = 120
+PATIENCE_S = 180
+# With the product's own timeouts, nodes that share few cores take each other for dead.
+TIMEOUTS = tuple((pathlib.Path(__file__).resolve().parents[2] / "harness/timeouts.txt").read_text().split())
+# For tests of failure detection and of defaults, which run one cluster at a time.
+DEFAULT_TIMEOUTS = ()
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 PORTS = iter(random.sample(range(15_000, 31_000), 16_000))
 
@@ -19,13 +23,33 @@ Found = TypeVar("Found")
 Program = str | pathlib.Path
 
 
-def wait_for(what: str, look: Callable[[], Found]) -> Found:
-    end = time.monotonic() + PATIENCE_S
+class Network(Protocol):
+    """Gives each node an address of its own, and the command that runs a program there."""
+
+    def host(self, number: int, /) -> str: ...
+    def launcher(self, number: int, /) -> Sequence[str]: ...
+
+
+def wait_for(
+    what: str,
+    look: Callable[[], Found],
+    patience_s: float = PATIENCE_S,
+    rest_s_max: float = 0.01,
+    transient: tuple[type[Exception], ...] = (),
+) -> Found:
+    """Calls `look` until it gives something true, and returns that. A `transient` exception counts as not yet.
+
+    The rests between two looks grow to `rest_s_max`, which spares the nodes if a look is costly."""
+    end, why, rest_s = time.monotonic() + patience_s, "", 0.01
     while time.monotonic() < end:
-        if found := look():
-            return found
-        time.sleep(0.01)
-    raise SystemExit(f"FAILED  waited in vain for {what}")
+        try:
+            if found := look():
+                return found
+        except transient as failure:
+            why = f": {failure}"
+        rest_s = min(rest_s * 1.5, rest_s_max)
+        time.sleep(rest_s)
+    raise AssertionError(f"waited in vain for {what}{why}")
 
 
 def free_ports(count: int) -> list[int]:
@@ -105,13 +129,14 @@ class Node(Server):
         host: str = "127.0.0.1",
         launcher: Sequence[str] = (),
         admin_host: str | None = None,
+        timeouts: Sequence[str] = TIMEOUTS,
     ) -> None:
         self.host = host
         self.client, self.admin = free_ports(2)
         flags = ["--profile", "dev", "--data-dir", str(home / f"node-{number}")]
         flags += ["--listen", f"{host}:{self.client}", "--admin", f"{admin_host or host}:{self.admin}"]
         log = (home / f"node-{number}.log").open("wb")
-        super().__init__(binary, flags, [*membership(number, peers), *settings], log, launcher)
+        super().__init__(binary, flags, [*membership(number, peers), *(timeouts if peers else ()), *settings], log, launcher)
 
     def is_ready(self) -> bool:
         try:
@@ -130,9 +155,10 @@ class Node(Server):
 class Nodes(dict[int, Node]):
     """The nodes of a test's cluster by their numbers, at most `count`. Leaving a `with` block kills them."""
 
-    def __init__(self, home: pathlib.Path, count: int) -> None:
+    def __init__(self, home: pathlib.Path, count: int, timeouts: Sequence[str] = TIMEOUTS, network: Network | None = None) -> None:
         super().__init__()
-        self.home, self.peers = home, free_addresses(count) if count > 1 else []
+        self.home, self.count, self.timeouts, self.network = home, count, timeouts, network
+        self.peers = [f"{self.host(n)}:{port}" for n, port in enumerate(free_ports(count), 1)] if count > 1 else []
 
     def __enter__(self) -> Self:
         return self
@@ -140,9 +166,20 @@ class Nodes(dict[int, Node]):
     def __exit__(self, *_: object) -> None:
         self.kill()
 
-    def launch(self, number: int, binary: Program, settings: Iterable[str]) -> Node:
-        self[number] = Node(binary, self.home, number, self.peers, settings)
+    def host(self, number: int) -> str:
+        return self.network.host(number) if self.network else "127.0.0.1"
+
+    def launch(self, number: int, binary: Program, settings: Iterable[str], launcher: Sequence[str] = ()) -> Node:
+        # In a namespace of its own, a node's admin port is to be reached from the test and on that loopback.
+        launcher, admin_host = (self.network.launcher(number), "0.0.0.0") if self.network else (launcher, None)
+        self[number] = Node(binary, self.home, number, self.peers, settings, self.host(number), launcher, admin_host, self.timeouts)
         return self[number]
+
+    def start(self, binary: Program, settings: Sequence[str] = (), launcher: Sequence[str] = ()) -> list[Node]:
+        """Launches all nodes alike, and waits until they are ready."""
+        nodes = [self.launch(number, binary, settings, launcher) for number in range(1, self.count + 1)]
+        self.wait_until_ready()
+        return nodes
 
     def wait_until_ready(self) -> None:
         for node in self.values():

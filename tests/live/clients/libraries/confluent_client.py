@@ -14,7 +14,8 @@ from confluent_kafka.admin import (
     OffsetSpec,
 )
 
-from harness.common import Message, wait_for
+from harness.common import Message
+from harness.nodes import wait_for
 from libraries.suite import exercise
 
 

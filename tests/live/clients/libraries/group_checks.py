@@ -11,7 +11,8 @@ import threading
 
 from confluent_kafka import Consumer, TopicPartition
 
-from harness.common import RUN, Checks, messages, same, wait_for
+from harness.common import RUN, Checks, messages, same
+from harness.nodes import wait_for
 from libraries.confluent_client import Adapter
 
 BOOTSTRAP, CLIENT = sys.argv[1:]

@@ -7,7 +7,8 @@ import subprocess
 import sys
 import tempfile
 
-from harness.common import CODECS, FIRST_TIMESTAMP, RUN, Checks, codecs, stored_batches, wait_for
+from harness.common import CODECS, FIRST_TIMESTAMP, RUN, Checks, codecs, stored_batches
+from harness.nodes import wait_for
 
 BOOTSTRAP = sys.argv[1]
 checks = Checks("kcat")

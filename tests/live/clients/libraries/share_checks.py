@@ -4,7 +4,6 @@ import collections
 import sys
 from collections.abc import Callable, Mapping
 
-from harness.common import RUN, Checks, same, wait_for
 from confluent_kafka import AcknowledgeType, Message, Producer, ShareConsumer
 from confluent_kafka.admin import (
     AdminClient,
@@ -13,6 +12,8 @@ from confluent_kafka.admin import (
     ConfigResource,
     NewTopic,
 )
+from harness.common import RUN, Checks, same
+from harness.nodes import wait_for
 
 # No lock expires during a check.
 SETTINGS = {"share.heartbeat.interval.ms": 500, "share.record.lock.duration.ms": 600_000, "share.delivery.count.limit": 3}

@@ -5,7 +5,8 @@ An adapter has the methods that `exercise` calls; those named in `missing` are t
 
 import threading
 
-from harness.common import CODECS, FIRST_TIMESTAMP, RUN, Checks, codecs, messages, noise, same, stored_batches, wait_for
+from harness.common import CODECS, FIRST_TIMESTAMP, RUN, Checks, codecs, messages, noise, same, stored_batches
+from harness.nodes import wait_for
 
 ADMIN_CALLS = ("create_partitions", "topic_configs", "alter_config", "cluster")
 

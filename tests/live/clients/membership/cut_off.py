@@ -18,16 +18,14 @@ from confluent_kafka import Consumer, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.network import Network
-from harness.nodes import PATIENCE_S, Node, wait_for
-from membership.rolling import create_topic
+from harness.nodes import DEFAULT_TIMEOUTS, PATIENCE_S, Nodes, wait_for
+from harness.fleet import create_topic
 from groups.takeover import coordinator_of
 
 GROUP = "readers"
 
 
 def cut(binary, nodes, network):
-    for node in nodes:
-        wait_for("a node to be ready", node.is_ready)
     servers = {"bootstrap.servers": ",".join(f"{node.host}:{node.client}" for node in nodes), "log_level": 0}
     admin = AdminClient(servers)
     create_topic(admin, NewTopic("spread", 6, 3))
@@ -69,16 +67,12 @@ def main():
         network = Network(3)
     except (SystemExit, OSError) as why:
         return print(f"left out: cutting a node off needs network namespaces, and root to make them ({why})")
-    with tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home:
-        peers = [f"{network.host(number)}:9093" for number in (1, 2, 3)]
-        nodes = [Node(binary, pathlib.Path(home), n, peers, (), network.host(n), network.launcher(n)) for n in (1, 2, 3)]
-        try:
-            cut(binary, nodes, network)
-        finally:
-            for node in nodes:
-                node.process.kill()
-                node.process.wait()
-            network.close()
+    with (
+        contextlib.closing(network),
+        tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home,
+        Nodes(pathlib.Path(home), 3, DEFAULT_TIMEOUTS, network) as cluster,
+    ):
+        cut(binary, cluster.start(binary), network)
 
 
 if __name__ == "__main__":

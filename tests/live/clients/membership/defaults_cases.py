@@ -14,9 +14,9 @@ import contextlib
 import json
 import time
 
-from harness.case_runner import main
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import ConfigResource
+from harness.case_runner import main
 from harness.fleet import SMALL, Unready
 from harness.nodes import DIRECT, Node, free_ports
 

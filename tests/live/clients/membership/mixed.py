@@ -134,7 +134,7 @@ def main():
     with tempfile.TemporaryDirectory(dir=os.path.dirname(given.binary)) as home, Nodes(pathlib.Path(home), 3) as nodes:
         try:
             check(nodes, given.old, given.binary)
-        except SystemExit:
+        except (AssertionError, SystemExit):
             for log in sorted(nodes.home.glob("*.log")):
                 print(log.name, *log.read_text(errors="replace").splitlines()[-15:], sep="\n  ")
             raise

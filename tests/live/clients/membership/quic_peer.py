@@ -122,8 +122,7 @@ def main():
         try:
             check(node, port)
         finally:
-            node.process.kill()
-            node.process.wait()
+            node.kill()
 
 
 if __name__ == "__main__":

@@ -20,11 +20,11 @@ import traceback
 from typing import Any
 
 from confluent_kafka import Consumer, Producer
-from harness.fleet import PATIENT
-from harness.nodes import Nodes
+from harness.fleet import STEADY
+from harness.nodes import Nodes, wait_for
 from membership.rolling import PARTITIONS, TOPIC, Load, told
 
-SETTINGS = PATIENT | {
+SETTINGS = STEADY | {
     "cluster.balance": "auto",
     "cluster.balancer.interval_ms": 2000,
     "cluster.balancer.dead_after_ms": 15_000,
@@ -129,10 +129,7 @@ class Cluster:
 
 
 def until(what: str, look: Any) -> None:
-    end = time.monotonic() + PATIENCE_S
-    while not look():
-        assert time.monotonic() < end, f"waited in vain for {what}"
-        time.sleep(1)
+    wait_for(what, look, PATIENCE_S, rest_s_max=1)
 
 
 def unattended(cluster: Cluster) -> Load:

@@ -22,9 +22,10 @@ import tempfile
 import threading
 import time
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, ShareConsumer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Producer, ShareConsumer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
-from harness.nodes import DIRECT, PATIENCE_S, Node, free_ports, wait_for
+from harness.fleet import create_topic
+from harness.nodes import DEFAULT_TIMEOUTS, DIRECT, PATIENCE_S, Nodes, wait_for
 
 TOPIC, PARTITIONS = "rolled", 12
 DECLARATIONS_LEVEL = 13
@@ -83,15 +84,6 @@ def told(what, took):
     share = lambda part: took[int((len(took) - 1) * part)] * 1000
     print(f"{what}: {len(took)} records, p50 {share(0.5):.2f} ms, p99 {share(0.99):.2f} ms, max {took[-1] * 1000:.1f} ms")
     return share(0.99)
-
-
-def create_topic(admin, topic):
-    def exists():
-        # Nodes that have only just started take no replicas yet. An attempt that timed out may still create the topic.
-        failure = admin.create_topics([topic], operation_timeout=60)[topic.topic].exception()
-        return failure is None or failure.args[0].code() == KafkaError.TOPIC_ALREADY_EXISTS
-
-    wait_for("the topic to be created", exists)
 
 
 def are_in_sync(admin):
@@ -200,28 +192,20 @@ def main():
     given = arguments.parse_args()
     binary, rounds, rate = given.binary, given.rounds, given.rate
     # Beside the binary: a temporary folder in memory may not take direct I/O.
-    with tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home:
-        peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    with tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home, Nodes(pathlib.Path(home), 3, DEFAULT_TIMEOUTS) as cluster:
         # A cluster that is founded with the balancer cannot go back to a release without.
         goes_back = given.first and has_balancer(given.first) and not has_balancer(binary)
         founder = ("env", "HIGHWATER_CLUSTER_BALANCE=advise") if goes_back else ()
         if given.first and level_of(binary) < DECLARATIONS_LEVEL <= level_of(given.first):
             founder += ("env", f"HIGHWATER_CLUSTER_FEATURE_LEVEL_MAX={level_of(binary)}")
         settings = FILE_DEFAULTS if given.first else ()
-        nodes = [Node(given.first or binary, pathlib.Path(home), n, peers, settings, launcher=founder) for n in (1, 2, 3)]
+        nodes = cluster.start(given.first or binary, settings, founder)
         for node in nodes:
             node.launcher = ()
-        try:
-            return roll(nodes, binary, rounds, rate)
-        finally:
-            for node in nodes:
-                node.process.kill()
-                node.process.wait()
+        return roll(nodes, binary, rounds, rate)
 
 
 def roll(nodes, binary, rounds, rate):
-    for node in nodes:
-        wait_for("a node to be ready", node.is_ready)
     bootstrap = ",".join(f"127.0.0.1:{node.client}" for node in nodes)
     admin = AdminClient({"bootstrap.servers": bootstrap})
     create_topic(admin, NewTopic(TOPIC, PARTITIONS, 3, config={"min.insync.replicas": "2"}))

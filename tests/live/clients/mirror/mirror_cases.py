@@ -19,10 +19,12 @@ import struct
 import subprocess
 import threading
 
-from harness.case_runner import main, named
-from harness.common import noise, read
+from access.secured import make_certificates
 from confluent_kafka import KafkaError, TopicPartition
 from confluent_kafka.admin import NewPartitions
+from harness.case_runner import main, named
+from harness.common import noise, read
+from harness.nodes import free_addresses
 from mirror.mirrors import (
     LOADED,
     PROMPT,
@@ -33,8 +35,6 @@ from mirror.mirrors import (
     load,
     member,
 )
-from harness.nodes import free_addresses
-from access.secured import make_certificates
 
 ONE = [(1,)]
 VALUE = b"a value that the proxy finds"

@@ -19,10 +19,11 @@ import tempfile
 import threading
 import traceback
 
+from confluent_kafka.admin import AdminClient, NewTopic
 from harness.case_runner import FLEETS
 from harness.common import same
-from confluent_kafka.admin import AdminClient, NewTopic
 from harness.fleet import Fleet
+from harness.nodes import Server, free_addresses, free_ports
 from mirror.mirrors import (
     LOADED,
     REPLICAS,
@@ -34,7 +35,6 @@ from mirror.mirrors import (
     member,
     records,
 )
-from harness.nodes import Server, free_addresses, free_ports
 
 HERE = pathlib.Path(__file__).resolve().parent
 JARS = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parents[3] / "target")).resolve() / "live-clients/mirror"

@@ -10,9 +10,9 @@ import re
 import shlex
 import subprocess
 
+from harness.nodes import free_ports
 from mirror.mirror_kafka import HERE, JARS, fetch_jars, java, main, ok
 from mirror.mirrors import check_read_once, member, records
-from harness.nodes import free_ports
 
 MANUAL = (HERE.parents[3] / "docs/moving.md").read_text()
 TOOLS = JARS.with_name("mirror-tools")

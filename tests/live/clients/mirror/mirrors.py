@@ -8,9 +8,9 @@ import json
 import sys
 import threading
 
+from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, TopicPartition
 from harness.case_runner import FLEETS
 from harness.common import CODECS, same, stored_batches
-from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, TopicPartition
 from harness.fleet import COMPACTED, SMALL, Fleet, Unready
 
 LOADED = {"plain": {}, "compacted": COMPACTED | {"segment.ms": 1000}, "transactional": {}}

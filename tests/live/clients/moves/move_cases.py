@@ -24,13 +24,12 @@ import struct
 import threading
 import time
 
-from moves import move_waits
-from moves import sequence_cases
+from confluent_kafka import KafkaError, TopicPartition
 from harness.case_runner import main, named
 from harness.common import read
-from confluent_kafka import KafkaError, TopicPartition
 from harness.fleet import DEFAULTS, Unready
 from harness.nodes import DIRECT
+from moves import move_waits, sequence_cases
 
 PLAIN = {"cluster.topic_defaults.min_insync_replicas": 1}
 # Only what a case does changes a leader.

@@ -13,11 +13,11 @@ import itertools
 import sys
 import time
 
-from harness.case_runner import main
 from confluent_kafka import KafkaError, Producer
-from moves.delaying_proxy import DelayingProxy
+from harness.case_runner import main
 from harness.fleet import DEFAULTS
 from harness.line_client import go, java, line_client
+from moves.delaying_proxy import DelayingProxy
 from moves.move_cases import CALM
 
 CLIENTS = {"librdkafka": [sys.executable, "-B", __file__, "produce"], "java": java("live.ProduceLines"), "franz-go": go("produce")}

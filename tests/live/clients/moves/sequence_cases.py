@@ -8,11 +8,11 @@ import socket
 import struct
 import sys
 
-from harness.common import read, stored_batches
 from confluent_kafka import KafkaError, KafkaException, Producer
+from harness.common import read, stored_batches
 from harness.fleet import DEFAULTS
-from kafka.record.default_records import DefaultRecordBatchBuilder
 from harness.line_client import go, java, line_client
+from kafka.record.default_records import DefaultRecordBatchBuilder
 
 PRODUCE, ADD_PARTITIONS_TO_TXN, END_TXN = 0, 24, 26
 

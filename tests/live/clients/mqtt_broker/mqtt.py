@@ -23,9 +23,9 @@ import tempfile
 import time
 import traceback
 
+from harness.fleet import Fleet
 from mqtt_broker import mqtt_house as house
 from mqtt_broker import mqtt_wire as wire
-from harness.fleet import Fleet
 from mqtt_broker.mqtt_faults import faults
 from mqtt_broker.mqtt_peers import bridge, bridge_same_topics, mqtt_js, paho_client
 from mqtt_broker.mqtt_standard import accepted, forbidden, versions

@@ -4,8 +4,8 @@ import itertools
 import socket
 import struct
 
-from harness.common import read, stored_batches
 from confluent_kafka import KafkaError
+from harness.common import read, stored_batches
 from harness.fleet import COMPACTED, Unready
 
 # Each batch of the filler closes a segment, and tombstones and markers go as soon as they may.

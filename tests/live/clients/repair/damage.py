@@ -10,11 +10,11 @@ run but these:
   large   what the repair of one batch in a partition of 1 GB fetches and writes; needs 4 GB of disk
 """
 
+from harness.case_runner import main, named
+from harness.fleet import ADOPTING, SMALL
 from repair import absence_cases as absence
 from repair import damage_cases as files
 from repair import damage_matrix
-from harness.case_runner import main, named
-from harness.fleet import ADOPTING, SMALL
 from repair.spoil import KINDS
 
 SCRUBBED = {"storage.scrub_interval_ms": 2000}

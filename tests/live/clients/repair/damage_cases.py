@@ -6,11 +6,17 @@ A slow node may be out of sync for a moment, so each case lets the cluster settl
 import contextlib
 import re
 
-from repair import spoil
-from harness.common import same
 from confluent_kafka import KafkaError, TopicPartition
+from harness.common import same
 from harness.fleet import COMPACTED
-from repair.ledger import Ledger, await_whole_files, check_each_leader, check_healed, push_out
+from repair import spoil
+from repair.ledger import (
+    Ledger,
+    await_whole_files,
+    check_each_leader,
+    check_healed,
+    push_out,
+)
 
 SHORT_SEGMENTS = {"segment.bytes": 8192}
 

@@ -5,8 +5,8 @@ import itertools
 import pathlib
 import re
 
-from repair import spoil
 from harness.fleet import COMPACTED
+from repair import spoil
 from repair.ledger import VALUE, Ledger, await_whole_files, check_healed, push_out
 
 VICTIM = 1

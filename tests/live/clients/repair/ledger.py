@@ -3,9 +3,9 @@
 import itertools
 import re
 
-from repair import spoil
 from harness.common import same
 from harness.fleet import Unready
+from repair import spoil
 
 # A value names its topic and its offset, so it can be found in the files.
 VALUE = re.compile(rb"<[a-z0-9-]+ \d{7} \.*>")

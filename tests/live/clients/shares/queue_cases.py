@@ -14,7 +14,6 @@ import subprocess
 import tempfile
 import time
 
-from harness.common import Checks
 from confluent_kafka import (
     AcknowledgeType,
     Consumer,
@@ -23,6 +22,7 @@ from confluent_kafka import (
     TopicPartition,
 )
 from confluent_kafka.admin import AdminClient
+from harness.common import Checks
 from harness.nodes import Node, free_ports, wait_for
 
 ACCEPT, RELEASE, REJECT = AcknowledgeType.ACCEPT, AcknowledgeType.RELEASE, AcknowledgeType.REJECT

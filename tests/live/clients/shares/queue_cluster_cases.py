@@ -14,23 +14,19 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from harness.common import Checks
 from confluent_kafka import Producer, ShareConsumer
 from confluent_kafka.admin import AdminClient, NewTopic
-from harness.fleet import PATIENT
+from harness.common import Checks
+from harness.fleet import create_topic
 from harness.nodes import PATIENCE_S, Nodes, wait_for
 from shares.queue_cases import DAY_S, TIMED, same, take
-from membership.rolling import create_topic
-
-# A node that is fenced by mistake loses the lead of its queues, and the workers' acknowledgements fail.
-TIMEOUTS = [f"{key}={value}" for key, value in PATIENT.items() if key.startswith(("cluster.raft.", "cluster.swim."))]
 
 
 class Cluster:
     def __init__(self, binaries: list[str], home: pathlib.Path) -> None:
         self.binary, self.nodes = binaries[0], Nodes(home, 3)
         for number, binary in enumerate(binaries, 1):
-            self.nodes.launch(number, binary, ["memory_bytes=256MiB", "cores.shard_count=1", *TIMEOUTS])
+            self.nodes.launch(number, binary, ["memory_bytes=256MiB", "cores.shard_count=1"])
         self.servers: dict[str, Any] = {"bootstrap.servers": f"127.0.0.1:{self.nodes[1].client}", "log_level": 0}
 
     def run(self, words: str) -> Any:

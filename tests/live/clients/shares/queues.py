@@ -24,9 +24,19 @@ import traceback
 from collections.abc import Container, Iterator
 from pathlib import Path
 
-from harness.fleet import Fleet, Unready
-from faults.mayhem_clients import BRIEF, KEYS, PLAIN, TABLE, Writer, entry, partitions_of, tell
+from faults.mayhem_clients import (
+    BRIEF,
+    KEYS,
+    PLAIN,
+    TABLE,
+    Writer,
+    entry,
+    partitions_of,
+    tell,
+)
 from faults.mayhem_faults import Faults, hand_off, is_moving
+from harness.fleet import Fleet, Unready
+from libraries.share_checks import configure
 from shares.queues_checks import (
     DELIVERIES_MAX,
     LOCK_MS,
@@ -37,7 +47,6 @@ from shares.queues_checks import (
     check_order,
     unfinished,
 )
-from libraries.share_checks import configure
 
 TOPICS = {"plain": PLAIN, "table": TABLE, "brief": BRIEF}
 GROUPS = {"unordered": list(TOPICS), "ordered": ["plain"]}

@@ -21,11 +21,11 @@ import traceback
 from pathlib import Path
 
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
-from harness.fleet import ADOPTING, Fleet
-from kafka.admin import OffsetSpec
 from faults.mayhem_clients import tell
 from faults.mayhem_faults import hand_off
+from harness.fleet import ADOPTING, Fleet
 from harness.nodes import DIRECT, Node
+from kafka.admin import OffsetSpec
 from tiering.s3 import KEY, S3, SECRET
 
 from kafka import TopicPartition as Place

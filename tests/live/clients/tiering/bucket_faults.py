@@ -9,8 +9,8 @@ import subprocess
 import threading
 import time
 
-from tiering.bucket_case import KEPT, OFF_DISK, Case, Tiered, main, numbers_in
 from confluent_kafka import KafkaError, TopicPartition
+from tiering.bucket_case import KEPT, OFF_DISK, Case, Tiered, main, numbers_in
 from tiering.mock_s3 import Request
 
 DAMAGED = 6

@@ -21,8 +21,8 @@ import urllib.parse
 import urllib.request
 from collections.abc import Callable
 
-from tiering.bucket_case import KEPT, Case, main
 from harness.nodes import DIRECT, free_ports, wait_for
+from tiering.bucket_case import KEPT, Case, main
 from tiering.s3 import KEY, SECRET
 
 # Sends a request for a path below the bucket, and returns the answer.

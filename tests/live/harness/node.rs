@@ -7,10 +7,14 @@ use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use highwater::Config;
 use highwater_shards::refusals;
+
+use super::turns::Turn;
 
 /// How long tests wait for anything before they fail. This is far longer than a slow machine needs.
 pub const PATIENCE: Duration = Duration::from_secs(120);
@@ -84,6 +88,7 @@ pub struct Home {
     pub log: PathBuf,
     pub client: SocketAddr,
     pub admin: SocketAddr,
+    pub turn: Arc<Turn>,
     flags: Vec<String>,
     open_files: Option<u32>,
 }
@@ -99,6 +104,7 @@ impl Home {
         fs::create_dir_all(&root).unwrap();
         let local = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         Self {
+            turn: Turn::current(),
             data: root.join("data"),
             log: root.join("node.log"),
             client: local(free_port()),
@@ -113,6 +119,33 @@ impl Home {
     pub fn set(mut self, key: &str, value: &str) -> Self {
         self.flags.extend(["--set".into(), format!("{key}={value}")]);
         self
+    }
+
+    /// Makes this a node of a cluster, with the timeouts of the test's turn.
+    pub fn in_cluster(self) -> Self {
+        let timeouts = self.turn.admit_cluster();
+        let home = timeouts.into_iter().fold(self, |home, (key, value)| home.set(key, value));
+        home.set("cluster.mode", "cluster")
+    }
+
+    /// Gives the timeouts of the test's turn to a cluster's node that runs in the test's own process.
+    pub fn set_timeouts(&self, config: &mut Config) {
+        for (key, ms) in self.turn.admit_cluster() {
+            let timeout = match key {
+                "cluster.raft.election_timeout_ms" => &mut config.cluster.raft.election_timeout,
+                "cluster.raft.heartbeat_interval_ms" => &mut config.cluster.raft.heartbeat_interval,
+                "cluster.swim.ping_interval_ms" => &mut config.cluster.swim.ping_interval,
+                "cluster.swim.ping_timeout_ms" => &mut config.cluster.swim.ping_timeout,
+                _ => panic!("add the field of {key} here"),
+            };
+            *timeout = Duration::from_millis(ms.parse().unwrap());
+        }
+    }
+
+    /// Returns the timeouts of the test's turn as flags, for a cluster's node that a shell starts.
+    pub fn timeout_flags(&self) -> String {
+        Vec::from_iter(self.turn.admit_cluster().iter().map(|(key, ms)| format!("--set {key}={ms}")))
+            .join(" ")
     }
 
     /// Replaces the value of `key` for every later start.
@@ -369,4 +402,13 @@ pub fn raise_open_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }).unwrap();
+}
+
+pub fn adopted_files(home: &Home) -> Vec<PathBuf> {
+    let list = |folder: PathBuf| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let is_adopted = |name: &str| name.contains("-j") && name.ends_with(".log");
+    list(home.data.join("partitions"))
+        .flat_map(list)
+        .filter(|path| is_adopted(&path.file_name().unwrap().to_string_lossy()))
+        .collect()
 }

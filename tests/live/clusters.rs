@@ -3,121 +3,14 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use serde_json::Value;
-
-use crate::node::{Home, Node, free_port, free_ports, http_get, wait_for, without_own_settings};
+use crate::cluster::{
+    Fleet, SHORT_WAIT_MS, cluster, highwater, ids, leader, topics, voters, wait_for_leader,
+};
+use crate::node::{Home, free_port, http_get, wait_for};
 
 const REFUSED: i32 = 1;
-/// The wait for a missing voter, in tests that start a bare majority.
-pub const SHORT_WAIT_MS: u64 = 1000;
-
-/// The directories and settings of a test cluster's nodes 1 to N. All nodes share the same seed nodes and cluster
-/// secret.
-pub struct Fleet {
-    pub homes: Vec<Home>,
-    pub peers: Vec<u16>,
-    seeds: usize,
-    name: String,
-}
-
-impl Fleet {
-    /// Prepares a new cluster without starting it. `seeds` is the number of nodes, all of which are seed nodes.
-    pub fn new(name: &str, seeds: usize) -> Self {
-        let peers: Vec<u16> = (0..seeds).map(|_| free_port()).collect();
-        let mut fleet = Self { homes: Vec::new(), peers, seeds, name: name.to_owned() };
-        for id in 1..=seeds {
-            fleet.add(id);
-        }
-        fleet
-    }
-
-    /// Prepares the directory and settings for one more node, with the node id `id`. Returns the node's index in the
-    /// fleet.
-    pub fn add(&mut self, id: usize) -> usize {
-        if self.peers.len() <= self.homes.len() {
-            self.peers.push(free_port());
-        }
-        let home = self.home(id, self.peers[self.homes.len()]);
-        self.homes.push(home);
-        self.homes.len() - 1
-    }
-
-    pub fn home(&self, id: usize, peer: u16) -> Home {
-        // Nodes may leave themselves out of their seeds: those with an even id do.
-        let names = |port: &&u16| id % 2 == 1 || **port != peer;
-        let seeds = self.peers[..self.seeds].iter().filter(names);
-        let seeds: Vec<String> = seeds.map(|port| format!("127.0.0.1:{port}")).collect();
-        Home::new(&self.name)
-            .set("profile", "dev")
-            .several_shards(id)
-            .set("cluster.mode", "cluster")
-            // Most tests rely on partitions staying where they are.
-            .set("cluster.balance", "advise")
-            .set("cluster.node_id", &id.to_string())
-            .set("cluster.cluster_addr", &format!("127.0.0.1:{peer}"))
-            .set("cluster.seeds", &format!("[{}]", seeds.join(",")))
-            .set("security.cluster_secret", "a secret of the live tests")
-    }
-
-    pub fn with_election_wait(mut self, wait_ms: u64) -> Self {
-        let set = |home: Home| home.set("cluster.replication.election_wait_ms", &wait_ms.to_string());
-        self.homes = self.homes.drain(..).map(set).collect();
-        self
-    }
-
-    /// Sets an election timeout that keeps a busy machine from fencing nodes that are alive.
-    pub fn patient(mut self) -> Self {
-        let set = |home: Home| home.set("cluster.raft.election_timeout_ms", "2000");
-        self.homes = self.homes.drain(..).map(set).collect();
-        self
-    }
-
-    pub fn start(&self) -> Vec<Option<Node>> {
-        self.homes.iter().map(|home| Some(home.spawn())).collect()
-    }
-}
-
-/// Returns what a node reports about the cluster; `None` if it does not answer yet.
-pub fn cluster(home: &Home) -> Option<Value> {
-    let (status, body) = http_get(home.admin, "/cluster").ok()?;
-    (status == 200).then(|| serde_json::from_str(&body).unwrap())
-}
-
-/// Returns the id of the Raft leader that this node knows, and the term.
-pub fn leader(home: &Home) -> Option<(u64, u64)> {
-    let view = cluster(home)?;
-    Some((view["leader"].as_u64()?, view["term"].as_u64()?))
-}
-
-/// Waits until all of these nodes are ready and name the same leader. Returns its id.
-pub fn wait_for_leader(homes: &[&Home]) -> u64 {
-    wait_for("one leader that all nodes name", || {
-        let named: BTreeSet<(u64, u64)> = homes.iter().filter_map(|home| leader(home)).collect();
-        let ready =
-            homes.iter().filter(|home| matches!(http_get(home.admin, "/readyz"), Ok((200, _)))).count();
-        (named.len() == 1 && ready == homes.len()).then(|| named.first().unwrap().0)
-    })
-}
-
-fn ids(view: &Value, of: &str, is: impl Fn(&Value) -> bool) -> BTreeSet<u64> {
-    let all = view[of].as_array().into_iter().flatten();
-    all.filter(|item| is(item)).filter_map(|item| item["id"].as_u64()).collect()
-}
-
-pub fn voters(home: &Home) -> BTreeSet<u64> {
-    cluster(home).map(|view| ids(&view, "members", |member| member["votes"] == true)).unwrap_or_default()
-}
-
-/// Runs a `highwater` command. Returns whether it succeeded, and what it printed.
-pub fn highwater(arguments: &[&str]) -> (bool, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_highwater"));
-    let output = command.args(arguments).stdin(Stdio::null()).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    (output.status.success(), said.into_owned())
-}
 
 fn create_topic(home: &Home, name_and_flags: &str) -> (bool, String) {
     highwater(&Vec::from_iter(
@@ -132,10 +25,6 @@ fn make_topic(home: &Home, name_and_flags: &str) {
         print!("{said}");
         (created || said.contains("exists")).then_some(())
     });
-}
-
-pub fn topics(home: &Home) -> String {
-    highwater(&["topic", "list", "--bootstrap", &home.client.to_string()]).1
 }
 
 #[test]
@@ -419,38 +308,4 @@ fn wiped_disks_wrong_secrets_and_taken_ids_are_refused() {
     node.terminate();
     node.wait_exit();
     assert_eq!(voters(homes[0]), BTreeSet::from([1, 2, 3]), "nobody has taken part");
-}
-
-#[test]
-fn a_cluster_for_development_runs_from_one_command() {
-    let folder =
-        std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("live-dev-{}", std::process::id()));
-    // The command starts three nodes with three ports each. The first ports of two nodes are ten apart.
-    let first = free_ports(23);
-    let log = folder.join("log");
-    fs::create_dir_all(&folder).unwrap();
-    let file = fs::File::create(&log).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_highwater"));
-    command.args(["dev", "cluster", "--port", &first.to_string(), "--data-dir"]).arg(folder.join("data"));
-    command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
-    without_own_settings(&mut command);
-    let mut child = command.spawn().unwrap();
-    let admin = |node: u16| std::net::SocketAddr::from(([127, 0, 0, 1], first + node * 10 + 2));
-    let ready = |node: u16| matches!(http_get(admin(node), "/readyz"), Ok((200, _)));
-    wait_for("three ready nodes", || {
-        let ended = child.try_wait().unwrap();
-        assert!(ended.is_none(), "{ended:?}: {}", fs::read_to_string(&log).unwrap_or_default());
-        (0..3).all(ready).then_some(())
-    });
-    let text = fs::read_to_string(&log).unwrap();
-    assert!(text.contains(&format!("node 3: Kafka clients 127.0.0.1:{}", first + 20)), "{text}");
-    let pid = rustix::process::Pid::from_child(&child);
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-    let status = wait_for("the end", || child.try_wait().unwrap());
-    assert!(status.success(), "{status}: {}", fs::read_to_string(&log).unwrap());
-    wait_for("all nodes to be gone", || {
-        (0..3).all(|node| http_get(admin(node), "/readyz").is_err()).then_some(())
-    });
-    std::thread::sleep(Duration::from_millis(10));
-    fs::remove_dir_all(&folder).unwrap();
 }

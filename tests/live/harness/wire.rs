@@ -8,13 +8,16 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use kafka_protocol::messages::create_topics_request::{
     CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig,
 };
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
-    BrokerId, CreateTopicsRequest, FetchRequest, FetchResponse, InitProducerIdRequest, ListOffsetsRequest,
-    ProduceRequest, ProduceResponse, RequestHeader, ResponseHeader, TopicName,
+    BrokerId, CreateTopicsRequest, DescribeConfigsRequest, FetchRequest, FetchResponse,
+    IncrementalAlterConfigsRequest, InitProducerIdRequest, ListOffsetsRequest, ProduceRequest,
+    ProduceResponse, RequestHeader, ResponseHeader, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 
@@ -321,4 +324,28 @@ pub fn fetch_request(topic: &str, partition: i32, offset: i64, wait_ms: i32, max
         .with_max_bytes(max_bytes)
         .with_session_epoch(-1)
         .with_topics(vec![topic])
+}
+
+/// Returns the value of a topic's setting.
+pub fn config(conn: &mut Conn, topic: &str, key: &str) -> Option<String> {
+    let resource = DescribeConfigsResource::default()
+        .with_resource_type(2)
+        .with_resource_name(StrBytes::from_string(topic.into()))
+        .with_configuration_keys(Some(vec![StrBytes::from_string(key.into())]));
+    let answer = conn.call(2, &DescribeConfigsRequest::default().with_resources(vec![resource])).unwrap();
+    assert_eq!(answer.results[0].error_code, NONE);
+    answer.results[0].configs.first().and_then(|config| config.value.as_ref().map(ToString::to_string))
+}
+
+/// Returns a request that sets the topic's `retention.ms` to a number derived from `value`. Pass a different `value`
+/// each time, so that every request is a real change.
+pub fn change(topic: &str, value: u64) -> IncrementalAlterConfigsRequest {
+    let config = AlterableConfig::default()
+        .with_name(StrBytes::from_static_str("retention.ms"))
+        .with_value(Some(StrBytes::from_string((1_000_000 + value).to_string())));
+    let resource = AlterConfigsResource::default()
+        .with_resource_type(2)
+        .with_resource_name(StrBytes::from_string(topic.to_owned()))
+        .with_configs(vec![config]);
+    IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
 }
