@@ -22,9 +22,8 @@ use highwater::{
 };
 
 use crate::node::Home;
+pub use crate::node::PATIENCE;
 
-/// Ends a test that hangs.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 /// A linger or timeout that never ends during a test.
 pub const HOUR: Duration = Duration::from_secs(3600);
 pub const COMPACTED: (&str, &str) = ("cleanup.policy", "compact");

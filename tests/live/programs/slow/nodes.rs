@@ -39,6 +39,7 @@ impl Cluster {
 
     pub fn launch(&mut self, at: usize) {
         let mut config = config(&self.homes[at]);
+        self.homes[at].set_timeouts(&mut config);
         (config.cluster.mode, config.cluster.node_id) = (Mode::Cluster, NodeId(at as u32 + 1));
         config.cluster.cluster_addr = self.peers[at].parse().unwrap();
         config.cluster.seeds = self.peers.iter().filter_map(|address| HostPort::parse(address)).collect();
