@@ -15,26 +15,34 @@ jobs:
     runs-on: ubuntu-latest
     container:
       # The scripts install Debian's packages, and the tests need io_uring, mounts and namespaces.
-      image: rust:1-bookworm
+      image: rust:1.95-bookworm
       options: --privileged --init --volume /tmp
     steps:
       - uses: actions/checkout@v5
         with:
-          # The upgrade tests build earlier releases.
+          # The linters compare with an earlier release.
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
+
+  release-checks:
+    if: github.ref_type == 'tag'
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The results name earlier commits.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: .ci/release --status
 
   package:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-latest
     container:
       # Debian 12 decides which glibc the program needs. Podman's store cannot lie on the container's own overlay.
-      image: rust:1-bookworm
+      image: rust:1.95-bookworm
       options: --privileged --volume /var/lib/containers
     steps:
       - uses: actions/checkout@v5
@@ -51,7 +59,7 @@ jobs:
           path: target/artifacts
 
   draft:
-    needs: [check, package]
+    needs: [check, release-checks, package]
     runs-on: ubuntu-latest
     permissions:
       contents: write

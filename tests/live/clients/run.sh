@@ -5,7 +5,7 @@
 # at once. Prints one line per check, then how many passed and failed; ends with status 1 when one failed, when a client
 # could not run, and when none passed. Needs python3 with venv, kcat, node with npm, and cargo. The Java clients need Maven
 # with Java 17, and the Go clients need Go: those are left out, and counted as skipped, where `mvn` or `go` is missing. What
-# else is used comes from the languages' package registries into the target folder.
+# else is used comes from the languages' package registries into the target folder. `run.sh --build` only builds the clients.
 set -euo pipefail
 
 if [ $# -lt 1 ]; then
@@ -62,6 +62,18 @@ build_go() {
   )
 }
 
+build_rskafka() {
+  cargo build --quiet --locked --manifest-path "$here/rskafka/Cargo.toml" --target-dir "$tools/rskafka"
+}
+
+if [ "$bootstrap" = --build ]; then
+  install_kafkajs
+  build_java
+  build_go
+  build_rskafka
+  exit
+fi
+
 # Runs the script of a client; one that ends badly without a failed check counts as failed all the same.
 run_script() {
   local name=$1 status=0
@@ -112,8 +124,7 @@ run_client() {
       fi
       ;;
     rskafka)
-      if (cd "$repository" && timeout --kill-after=10 1200 \
-        cargo run --quiet --locked --manifest-path tests/live/clients/rskafka/Cargo.toml -- "$bootstrap" >&2); then
+      if build_rskafka && timeout --kill-after=10 900 "$tools/rskafka/debug/highwater-rskafka" "$bootstrap" >&2; then
         echo "ok      rskafka: every codec, headers, tombstones, 1 MiB, offsets, topics" > "$results/$name"
       else
         why="see above"

@@ -1,0 +1,45 @@
+# The simulator's longer runs, and the bugs that are planted to test it.
+
+# Ten times the usual seeds, and the fuzzer's first ones. `.ci/search` takes new seeds.
+simulators() {
+  build
+  ALL_SEEDS=1 cargo test --locked --workspace --test scenarios
+  "$built/highwater-fuzz" --runs 10000
+}
+
+# The arms of the Lifeguard paper, whose order must hold.
+gossip() {
+  build
+  "$built/highwater-swim" paper --short 1
+}
+
+# The planted bugs still fit the source.
+patches() {
+  tests/planted/run.py --apply
+}
+
+# The checks still find each planted bug of a group of worlds.
+planted() {
+  case $1 in
+    storage) set -- log raft damage forgetting aimed space ;;
+    replication) set -- cluster quorum users metadata balancing ;;
+    clients) set -- producers groups transactions handles ;;
+    applications) set -- services queues bucket mirror ;;
+  esac
+  tests/planted/run.py "$@"
+}
+
+# The planted bugs that another safeguard must make harmless.
+survived() {
+  tests/planted/run.py --survived
+}
+
+# Replaces each kept seed that no longer reaches its bug.
+renew() {
+  RENEW_SEEDS=1 cargo test --locked --workspace --test scenarios
+  tests/planted/run.py --renew
+}
+
+search() {
+  .ci/search 60
+}

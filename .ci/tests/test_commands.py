@@ -1,0 +1,139 @@
+"""Runs .ci/run and .ci/release in a small repository whose steps are stand-ins."""
+
+import fcntl
+import os
+import shutil
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+CI = Path(__file__).resolve().parents[1]
+PLAN = "first tools\nfirst tests\nmain unit\nbeside lint\nlast smoke\nrelease a\nrelease b:1\nrelease b:2\n"
+STEP = '#!/bin/bash\n[ "$1" = tools ] || echo "$1" >> target/ran\n[ ! -e "target/$1" ] || . "target/$1"\n'
+ENV = {"PATH": os.environ["PATH"]}
+
+
+class Repository(unittest.TestCase):
+    def setUp(self):
+        self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        files = {".ci/plan": PLAN, ".ci/step": STEP, ".ci/release.tsv": "", ".gitignore": "target", "Cargo.toml": 'version = "1"'}
+        for name, text in files.items():
+            self.write(name, text)
+        (self.root / ".ci/step").chmod(0o755)
+        for name in "run", "release":
+            shutil.copy(CI / name, self.root / ".ci")
+        self.call("git init")
+        self.commit()
+
+    def write(self, name, text):
+        (self.root / name).parent.mkdir(exist_ok=True)
+        (self.root / name).write_text(text)
+
+    def call(self, line, status=0, ran=None):
+        """Checks a command's exit status and the steps that it ran, and returns its output."""
+        self.write("target/ran", "")
+        done = subprocess.run(line.split(), cwd=self.root, env=ENV, capture_output=True, text=True, check=False)
+        self.assertEqual(done.returncode, status, done.stdout + done.stderr)
+        if ran is not None:
+            self.assertCountEqual((self.root / "target/ran").read_text().split(), ran.split())
+        return done.stdout + done.stderr
+
+    def commit(self, flags=""):
+        self.call("git add .")
+        self.call(f"git -c user.name=test -c user.email=test@example.invalid commit -m change {flags}")
+
+
+class Run(Repository):
+    def test_a_failure_in_any_group_fails_the_run_at_its_end(self):
+        steps = "tests unit lint smoke"
+        self.call(".ci/run", ran=steps)
+        for step in steps.split():
+            self.write(f"target/{step}", "exit 3")
+            self.assertRegex(self.call(".ci/run", 1, ran=steps), rf"FAILED {step}: \d+ s")
+            self.write(f"target/{step}", "true")
+
+    def test_steps_run_by_name(self):
+        self.call(".ci/run lint b", ran="lint b:1 b:2")
+        self.call(".ci/run lint c", 2, ran="")
+
+
+class Release(Repository):
+    def setUp(self):
+        super().setUp()
+        self.call(".ci/release --candidate HEAD")
+
+    def test_an_interrupted_run_ends_its_processes_and_goes_on_in_a_clone(self):
+        self.write("target/b:2", 'exec 9> target/lock; flock 9; timeout 600 sh -c "kill $PPID; sleep 500; touch target/outlived"')
+        self.assertIn("interrupted", self.call(".ci/release 600", 1, ran="a b:1 b:2"))
+        with (self.root / "target/lock").open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        self.assertFalse((self.root / "target/outlived").exists())
+        self.assertIn("MISSING b:2: not run", self.call(".ci/release --status", 1, ran=""))
+        self.commit()
+        self.call("git clone . target/clone")
+        self.root /= "target/clone"
+        self.call(".ci/release 600", ran="b:2")
+        self.call(".ci/release --status", ran="")
+
+    def test_the_limit_of_time_ends_a_step(self):
+        self.write("target/a", "sleep 500")
+        self.assertIn("the time is over", self.call(".ci/release 0.02", 1))
+        self.assertIn("3 of 3", self.call(".ci/release --status", 1))
+
+    def test_a_step_that_would_not_fit_lets_the_others_go_first(self):
+        self.write(".ci/release.tsv", "a\tpassed\t0000\t99999\t-\n")
+        self.call(".ci/release --candidate HEAD")
+        self.call(".ci/release 600", 1, ran="b:1 b:2")
+
+    def test_a_failed_step_stays_failed_until_it_passes_by_name(self):
+        self.write("target/a", "exit 77")
+        self.call(".ci/release 600", 1, ran="a b:1 b:2")
+        self.write("target/a", "echo cannot run: no internet; exit 77")
+        self.call(".ci/release 600 a", 1, ran="a")
+        self.write("target/a", "true")
+        self.call(".ci/release 600", 1, ran="")
+        self.call(".ci/release 600 a b", ran="a b:1 b:2")
+
+    def test_a_step_that_leaves_something_out_has_not_passed(self):
+        for line in "left out go: none", "test x ... SKIPPED, no root", "ok   java left out: not built", "OK (skipped=2)":
+            self.write("target/a", f"echo '{line}'")
+            self.assertIn("MISSING a: left out", self.call(".ci/release 600", 1))
+
+    def test_what_a_machine_cannot_run_is_listed_and_not_missing(self):
+        self.write("target/a", "echo cannot run: no internet; exit 77")
+        self.write("target/b:2", "echo 'left out franz-go, 3 (design): why'")
+        self.assertRegex(self.call(".ci/release 600"), "a: cannot run at .*no internet")
+
+    def test_passes_count_from_the_candidate_on(self):
+        self.call(".ci/release 600")
+        self.write("src/lib.rs", "one\ntwo\n")
+        self.commit()
+        self.assertIn("1 file changed, 2 insertions", self.call(".ci/release --status"))
+        self.call(".ci/release 600 a")
+        self.call(".ci/release --candidate HEAD")
+        self.call(".ci/release 600", ran="b:1 b:2")
+
+    def test_passes_of_another_history_do_not_count(self):
+        self.commit()
+        self.call(".ci/release 600")
+        self.commit("--amend")
+        self.assertIn("3 of 3", self.call(".ci/release --status", 1))
+
+    def test_passes_of_another_version_do_not_count(self):
+        self.call(".ci/release 600")
+        self.write("Cargo.toml", 'version = "2"')
+        self.commit()
+        self.assertIn("no candidate", self.call(".ci/release --status", 1))
+
+    def test_a_changed_checkout_gets_no_pass(self):
+        self.write("target/a", "echo >> Cargo.toml")
+        self.assertIn("changed meanwhile", self.call(".ci/release 600", 1, ran="a"))
+        self.assertIn("Cargo.toml", self.call(".ci/release 600", 1, ran=""))
+        self.assertIn("3 of 3", self.call(".ci/release --status", 1))
+
+    def test_bad_input_is_named(self):
+        self.assertIn("called lint", self.call(".ci/release 600 lint", 1, ran=""))
+        self.assertIn("nowhere is not", self.call(".ci/release --candidate nowhere", 2))
+        self.write(".ci/release.tsv", "<<<<<<< HEAD\n")
+        self.assertIn("line 1", self.call(".ci/release --status", 1))
