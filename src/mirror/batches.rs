@@ -195,8 +195,23 @@ impl Appends {
             )));
         }
         this.runs.extend(Some((run.take(records), next)).filter(|(bytes, _)| !bytes.is_empty()));
+        let covered: u64 = this.runs.iter().map(|(run, _)| offsets_of(run)).sum();
+        assert_eq!(
+            covered,
+            next.0 - first.0,
+            "each offset is copied, or filled because the source has removed it"
+        );
         Ok(this)
     }
+}
+
+fn offsets_of(mut run: &[u8]) -> u64 {
+    let mut offsets = 0;
+    while !run.is_empty() {
+        let header = batch::parse_header(run).expect("a run has checked batches");
+        (offsets, run) = (offsets + header.offsets(), &run[header.len as usize..]);
+    }
+    offsets
 }
 
 /// `copied`, and then `len` bytes of an answer. Bytes are copied only where fillers come between them.

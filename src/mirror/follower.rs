@@ -334,8 +334,15 @@ impl<W: World> Follower<W> {
             let Some(floor) = first.filter(|_| start >= asked) else { return Ok(()) };
             if floor > state.next {
                 state.stage = Stage::Busy;
-                self.spawn(attempt, async move { this.begin_anew(floor).await });
+                let is_gap = self.mark_gap(&mut state, asked);
+                self.spawn(attempt, async move { this.begin_anew(floor, is_gap).await });
                 return Ok(());
+            }
+            // The source starts within the next batch, whose first records are trimmed as soon as they are here. If that
+            // is the log's first batch and a source epoch is noted, an earlier attempt has decided about it.
+            let noted = self.noted();
+            if state.next > noted.floor || noted.source_epoch.is_none() {
+                self.mark_gap(&mut state, asked);
             }
         }
         state.goal.get_or_insert((asked_ms, end));
@@ -411,18 +418,25 @@ impl<W: World> Follower<W> {
         Ok(())
     }
 
-    /// Lets the log begin at `floor`. That is a gap, unless the copy has only now begun.
-    async fn begin_anew(&self, floor: Offset) -> Result<(), Trouble> {
-        let (noted, next) = (self.noted(), self.state.borrow().next);
+    /// Marks a gap before `source_start`, unless the copy has only now begun. Returns whether there is one.
+    fn mark_gap(&self, state: &mut FollowerState, source_start: Offset) -> bool {
+        let noted = self.noted();
         let has_begun = noted.audit != StoredAudit::default() || noted.source_epoch.is_some();
         if has_begun {
-            self.state.borrow_mut().audit.current.has_gap = true;
-            self.note_audit(None).await?;
+            (state.audit.current.has_gap, state.audit.is_noted) = (true, false);
             tracing::warn!(
                 target: LOG,
-                "mirror {}: {}/{} has a gap: the source has deleted the offsets from {next} to {floor} before they were copied",
-                self.source.name, self.topic, self.id.index
+                "mirror {}: {}/{} has a gap: the source has deleted the offsets from {} to {source_start} before they were copied",
+                self.source.name, self.topic, self.id.index, state.next
             );
+        }
+        has_begun
+    }
+
+    /// Lets the log begin at `floor`.
+    async fn begin_anew(&self, floor: Offset, is_gap: bool) -> Result<(), Trouble> {
+        if is_gap {
+            self.note_audit(None).await?;
         }
         Ok(self.note(CopyNote::Floor(floor)).await?)
     }

@@ -83,11 +83,9 @@ impl Leftover {
         let noted = indexes(topic.partitions.len())
             .map(|index| (index, image.mirrors.partition(topic.partition_id(index))));
         let mut gaps = noted.filter(|(_, noted)| noted.audit.read(false).has_gap);
-        let ((index, noted), name) = (gaps.next()?, &topic.name);
-        let mut words = format!(
-            "{name}/{index} has a gap: the source deleted records before offset {} that were not copied",
-            noted.floor
-        );
+        let ((index, _), name) = (gaps.next()?, &topic.name);
+        let mut words =
+            format!("{name}/{index} has a gap: the source deleted records before they were copied");
         words.extend(
             Some(gaps.count())
                 .filter(|more| *more > 0)

@@ -6,7 +6,7 @@
   verify/*        `mirror verify` finds each kind of difference, and none in topics that were compacted at different times
   recopy          a failed copy is made again under a group that has moved
   auto_creation   a client does not take the name of a topic that is to be copied, until the topics have moved
-  skipped, gap, live_group, share_group
+  skipped, gap, gap_within_batch, live_group, share_group
                   the commands name what would be left behind, and `promote` fails for it
   transactions    `sync` ends beside a group that is always in a transaction
   many_groups     a `sync` that runs out of time says so
@@ -27,11 +27,11 @@ import json
 import ssl
 import time
 
-from harness.case_runner import main, named
+from access.secured import openssl
 from confluent_kafka import ShareConsumer, TopicPartition
+from harness.case_runner import main, named
 from mirror.mirrors import PROMPT, Target, member
 from mirror.scripted_source import Log, ScriptedSource, batch, in_transaction, marker
-from access.secured import openssl
 
 ONE = [(1,)]
 COMPACT = {"cleanup.policy": "compact", "delete.retention.ms": 86_400_000}
@@ -192,6 +192,16 @@ def gap(fleet):
         target.kill(1)
         target.start(1)
         assert "trimmed" not in target.mirror("sync"), "a source that was trimmed before the copy began is no gap"
+        check_named(target, "t/0 has a gap", "gaps")
+
+
+def gap_within_batch(fleet):
+    trimmed = Log([batch(40, b"key", b"value", count=20)], start=50)
+    with copying(fleet, t=Log(plain(0, 1)), trimmed=trimmed) as (source, target):
+        source.change("t", batches=[batch(2, b"key", b"value", count=900)], start=802)
+        await_end(target, "t", 902)
+        assert "t/0 has a gap" in (said := target.mirror("sync")) and "trimmed" not in said, said
+        target.until("the gap in the log", lambda: "from 2 to 802" in (target.home / "node-1.log").read_text())
         check_named(target, "t/0 has a gap", "gaps")
 
 
@@ -423,7 +433,7 @@ RECORDS = {
     **named(recopy, huge_batch, ahead, certificates),
 }
 REST = {
-    **named(auto_creation, skipped, gap, live_group, share_group, transactions, many_groups),
+    **named(auto_creation, skipped, gap, gap_within_batch, live_group, share_group, transactions, many_groups),
     "way_back/offsets": offsets_go_back,
     "way_back/failing_back": failing_back,
     "sourceless/follows": sourceless_follows,

@@ -22,12 +22,12 @@ def varint(number):
     return bytes(out)
 
 
-def batch(offset, key, value, producer=-1, epoch=0, attributes=0):
-    """Returns a batch of one record, as it is stored."""
+def batch(offset, key, value, producer=-1, epoch=0, attributes=0, count=1):
+    """Returns a batch of `count` equal records, as it is stored."""
     sized = lambda field: varint(-1) if field is None else varint(len(field)) + field
-    record = sized(b"\0\0\0" + sized(key) + sized(value) + b"\0")
+    records = b"".join(sized(b"\0\0" + varint(delta) + sized(key) + sized(value) + b"\0") for delta in range(count))
     now, sequence = int(time.time()) * 1000, -1 if min(producer, epoch) < 0 or attributes & CONTROL else offset
-    covered = struct.pack(">hiqqqhii", attributes, 0, now, now, producer, min(epoch, producer), sequence, 1) + record
+    covered = struct.pack(">hiqqqhii", attributes, count - 1, now, now, producer, min(epoch, producer), sequence, count) + records
     return struct.pack(">qiibI", offset, len(covered) + 9, 0, 2, calc_crc32c(covered)) + covered
 
 
@@ -39,8 +39,8 @@ def marker(offset, commits, producer=7):
     return batch(offset, struct.pack(">hh", 0, commits), bytes(6), producer, attributes=TRANSACTIONAL | CONTROL)
 
 
-def base(stored):
-    return struct.unpack_from(">q", stored)[0]
+def end_of(stored):
+    return struct.unpack_from(">q", stored)[0] + struct.unpack_from(">i", stored, 23)[0] + 1
 
 
 @dataclasses.dataclass(frozen=True)
@@ -57,7 +57,7 @@ class Log:
 
     @property
     def end(self):
-        return base(self.batches[-1]) + 1 if self.batches else self.start
+        return end_of(self.batches[-1]) if self.batches else self.start
 
 
 def text(string):
@@ -153,7 +153,7 @@ class ScriptedSource:
 
         def data(log, offset):
             error = 0 if log.start <= offset <= log.end else OUT_OF_RANGE
-            records = b"".join(stored for stored in log.batches if base(stored) >= offset and not error)
+            records = b"".join(stored for stored in log.batches if end_of(stored) > offset and not error)
             aborted = array(struct.pack(">qq", producer, first) for producer, first, last in log.aborted if last >= offset)
             return struct.pack(">ihqqq", 0, error, log.end, log.end, log.start) + aborted + struct.pack(">i", len(records)) + records
 
