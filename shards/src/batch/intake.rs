@@ -95,7 +95,9 @@ impl Intake {
             );
             headers.push(BatchHeader { len, attributes, max_timestamp_ms, ..*header });
         }
-        Ok(Batches { records: out, first: headers.remove(0), rest: headers })
+        let rewritten = Batches { records: out, first: headers.remove(0), rest: headers };
+        assert_eq!(rewritten.offsets(), batches.offsets(), "a rewrite keeps every record");
+        Ok(rewritten)
     }
 }
 

@@ -436,7 +436,8 @@ impl Engine {
     ///
     /// # Errors
     /// When the node had ended by itself or did not stop cleanly, and when the handles could not finish
-    /// ([`Reason::Unfinished`]). The node has stopped all the same. On one of the engine's own threads, this only begins
+    /// ([`Reason::Unfinished`]). A member or worker that only could not leave is no error, and is logged as a warning.
+    /// After an error the node has stopped all the same. On one of the engine's own threads, this only begins
     /// the stop, and fails with [`Reason::WouldBlock`].
     pub fn stop(self) -> Result<(), NodeError> {
         self.running.stop()

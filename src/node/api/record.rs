@@ -10,7 +10,7 @@ use highwater_shards::mail::ReadOut;
 use highwater_shards::transaction::Aborted;
 use highwater_shards::transaction::ledger::CommittedFilter;
 
-use crate::handle::{Error, ErrorKind, Result};
+use crate::handle::{Error, ErrorKind, Reason, Result};
 use crate::kafka::messages::fetch::PartitionData;
 
 /// Maximum size of the decompressed records of one batch, in bytes.
@@ -67,7 +67,8 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// Sets the record's timestamp, in ms since 1970. The default is the current time.
+    /// Sets the record's timestamp, in ms since 1970. The default is the current time. -1 means none, and a record with
+    /// a lower value is refused.
     #[must_use]
     #[inline]
     pub fn timestamp_ms(mut self, timestamp_ms: i64) -> Self {
@@ -88,6 +89,12 @@ impl<'a> Record<'a> {
         self.bytes() + batch::HEADER_BYTES - 25 - 8 * self.headers.len()
     }
 
+    /// A leader checks this only for a batch's first record, and then refuses the whole batch as malformed.
+    #[inline]
+    pub(super) fn has_negative_timestamp(&self) -> bool {
+        self.timestamp_ms.is_some_and(|ms| ms < -1)
+    }
+
     /// Adds the record to a batch. `now_ms` is the default timestamp.
     #[inline]
     pub(super) fn write(&self, batch: &mut BatchWriter, now_ms: i64) {
@@ -104,6 +111,13 @@ impl<'a> Record<'a> {
             timestamp_ms: self.timestamp_ms,
         }
     }
+}
+
+pub(super) fn negative_timestamp(topic: &str) -> Error {
+    let why = format!(
+        "a record for `{topic}` has a negative timestamp: give milliseconds since 1970, or -1 for none"
+    );
+    Error::new(ErrorKind::Invalid, why).because(Reason::RecordRefused)
 }
 
 /// Forwards a record with its key, value, timestamp and headers. The partition is chosen anew.
@@ -202,6 +216,20 @@ impl fmt::Debug for Records {
     }
 }
 
+/// Returns a batch's records, all of which can be read. A leader checks only those that are not compressed.
+fn unpack(header: &BatchHeader, bytes: &Bytes) -> Result<Bytes, String> {
+    let mut unpacked = Vec::new();
+    let plain =
+        batch::plain_records(header, bytes, BATCH_BYTES_MAX, &mut unpacked).map_err(|why| why.to_string())?;
+    if header.attributes.compression() == Some(batch::Compression::None) {
+        return Ok(bytes.slice_ref(plain));
+    }
+    batch::Records::new(header, plain)
+        .try_for_each(|record| record.map(drop))
+        .map_err(|why| why.to_string())?;
+    Ok(unpacked.into())
+}
+
 impl Records {
     /// Wraps the batches of a log read, and filters out transaction markers and aborted transactions.
     #[doc(hidden)]
@@ -218,21 +246,19 @@ impl Records {
         for bytes in read.records {
             let header = batch::parse_header(&bytes).map_err(|why| damaged(why.to_string()))?;
             let base = header.base().ok_or_else(|| damaged("a batch has no offset".into()))?;
+            let end = base.plus(header.offsets());
+            match filter.delivers(&header).then(|| unpack(&header, &bytes)).transpose() {
+                Ok(plain) => batches.extend(plain.map(|plain| (header, plain))),
+                // The records before it are delivered first, and the next read begins here.
+                Err(_) if next > from => break,
+                Err(why) => return Err(damaged(format!("{why}; to give them up, go on at offset {end}"))),
+            }
             has_holes |= base > next || u64::from(header.records) < header.offsets();
             let epoch = LeaderEpoch::from_wire(header.leader_epoch);
             epochs.extend(
                 epoch.filter(|epoch| epochs.last().is_none_or(|(last, _)| last != epoch)).zip(Some(next)),
             );
-            next = next.max(base.plus(header.offsets()));
-            if !filter.delivers(&header) {
-                continue;
-            }
-            let mut unpacked = Vec::new();
-            let plain = batch::plain_records(&header, &bytes, BATCH_BYTES_MAX, &mut unpacked)
-                .map_err(|why| damaged(why.to_string()))?;
-            let is_part = header.attributes.compression() == Some(batch::Compression::None);
-            let plain = if is_part { bytes.slice_ref(plain) } else { Bytes::from(unpacked) };
-            batches.push((header, plain));
+            next = next.max(end);
         }
         let (topic, high_watermark) = (Arc::clone(topic), read.high_watermark);
         Ok(Self { topic, high_watermark, partition, batches, from, next, has_holes, epochs, read_by: None })
@@ -377,5 +403,28 @@ impl<'a> Read<'a> {
     /// Returns the names and values of the headers, in the order in which they were added.
     pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Send + use<'a> {
         self.record.headers()
+    }
+}
+
+#[cfg(all(test, feature = "compression"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_compressed_batch_that_lacks_records_is_an_error_after_the_batches_before_it() {
+        let stored = [(0, 1), (1, 3)].map(|(base, claimed)| {
+            let (mut writer, mut stored) = (BatchWriter::default(), bytes::BytesMut::new());
+            Record::new(&[0; 200]).write(&mut writer, 0);
+            writer.set_body(claimed, writer.clone().body());
+            let packed = writer.finish_with(batch::Compression::Lz4, None);
+            batch::put_patched(&mut stored, &packed, Offset(base), LeaderEpoch(0));
+            stored.freeze()
+        });
+        let read = |from: usize| {
+            let read = ReadOut { records: stored[from..].to_vec(), ..ReadOut::default() };
+            Records::new(&"t".into(), 0, Offset(from as u64), read)
+        };
+        assert_eq!(read(0).map(|records| (records.iter().count(), records.next_offset())), Ok((1, 1)));
+        assert!(read(1).unwrap_err().to_string().contains("go on at offset 4"));
     }
 }

@@ -23,8 +23,15 @@ pub(super) trait AcceptedWork: Send + Sync {
     /// some of it has failed.
     fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>>;
 
-    /// Gives up when the time is over. Returns a sentence that says what is left.
-    fn abandon(&self) -> String;
+    /// Gives up when the time is over.
+    fn abandon(&self) -> Undone;
+}
+
+/// What a handle has not done when a stop's time is over, as a sentence.
+pub(super) enum Undone {
+    Work(String),
+    /// Only its leaving, which loses nothing. On a cluster's last node, nobody is left to hear of it.
+    Leaving(String),
 }
 
 pub(super) struct OrderlyStop {
@@ -73,7 +80,13 @@ impl OrderlyStop {
             async move {
                 match finished.await {
                     Some(outcome) => outcome.err().map(|error| error.to_string()),
-                    None => Some(format!("after {time:?}, {}", work.abandon())),
+                    None => match work.abandon() {
+                        Undone::Work(words) => Some(format!("after {time:?}, {words}")),
+                        Undone::Leaving(words) => {
+                            highwater_base::warn!("after {time:?} of the stop, {words}");
+                            None
+                        }
+                    },
                 }
             }
         };

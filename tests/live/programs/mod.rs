@@ -3,6 +3,7 @@
 
 mod conveniences;
 mod findings;
+mod outcomes;
 mod reasons;
 pub mod rig;
 mod send;

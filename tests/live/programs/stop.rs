@@ -225,15 +225,21 @@ fn the_handles_of_a_remote_outlive_it_and_its_close_reports_what_it_cannot_send(
 
     let remote = connect(&home);
     let producer = remote.producer("t").timeout(HOUR).open().unwrap();
-    let other = connect(&home);
-    let _worker = Way { remote: Some(&other), home: &home, engine: &engine, name: "t".into() }.queue();
+    let [idle, settling, committing] = [(); 3].map(|()| connect(&home));
+    let way = |remote| Way { remote: Some(remote), home: &home, engine: &engine, name: "t".into() };
+    let (_worker, worker) = (way(&idle).queue(), way(&settling).queue());
+    let (mut member, mut reader) =
+        (idle.group("idle", "t").join().unwrap(), committing.group("busy", "t").join().unwrap());
+    let (_, input, jobs) = (records(&mut member), records(&mut reader), done(worker.take(1)).unwrap());
+    let held = way(&idle).hold_core();
+    let _unanswered = (worker.accept(&jobs), reader.commit(&input));
+    let reasons = [idle, settling, committing].map(|remote| {
+        remote.set_stop_timeout(Duration::from_millis(50));
+        done(remote.close()).map_err(|error| error.reason())
+    });
+    drop(held);
+    assert_eq!(reasons, [Ok(()), Err(Some(Reason::Unfinished)), Err(Some(Reason::Unfinished))]);
     engine.stop().unwrap();
-    other.set_stop_timeout(Duration::from_millis(50));
-    assert_eq!(
-        done(other.close()).unwrap_err().reason(),
-        Some(Reason::Unfinished),
-        "its worker cannot leave"
-    );
     let unsent = producer.publish(Record::new("x"));
     remote.set_stop_timeout(Duration::from_millis(50));
     for error in [remote.close(), remote.close()].map(|close| done(close).unwrap_err()) {

@@ -112,6 +112,7 @@ mod tests {
                 let plain = text(len);
                 let mut packed = Vec::new();
                 compress(codec, &plain, &mut packed).unwrap();
+                assert_eq!(unpacked(codec, &packed, usize::MAX).as_ref(), Ok(&plain), "{codec:?} {len}");
                 assert_eq!(unpacked(codec, &packed, len), Ok(plain), "{codec:?} {len}");
                 if len > 1000 && codec != Compression::None {
                     assert!(packed.len() < len / 2, "{codec:?}");

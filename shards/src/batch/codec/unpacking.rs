@@ -71,7 +71,7 @@ pub(super) fn unpack_zstd_in_rust(
 fn read_all(reader: impl Read, bytes_max: usize, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let before = out.len();
     // One byte more than allowed is read, to see whether the result is too large.
-    reader.take(bytes_max as u64 + 1).read_to_end(out).map_err(|_| CodecError::Malformed)?;
+    reader.take((bytes_max as u64).saturating_add(1)).read_to_end(out).map_err(|_| CodecError::Malformed)?;
     if out.len() - before > bytes_max { Err(CodecError::TooLarge { bytes_max }) } else { Ok(()) }
 }
 

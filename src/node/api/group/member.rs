@@ -396,6 +396,7 @@ impl GroupMemberTask {
             self.member.lock().failed_in_stop.get_or_insert_with(|| error.clone());
         }
         commits.done.send_replace(Some(outcome));
+        self.member.lock().open_commits -= 1;
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 use super::attendance::Attendance;
 use super::holdings::{Consumed, Ending, Holdings, Unfit};
 use crate::api::handle_env::HandleEnv;
-use crate::api::stop::{AcceptedWork, SharedOutcome};
+use crate::api::stop::{AcceptedWork, SharedOutcome, Undone};
 use crate::handle::{Error, ErrorKind, Pending, Reason, Result};
 
 /// How long a commit is repeated, and a request to leave.
@@ -37,6 +37,8 @@ pub(super) struct MemberState {
     pub epoch: i32,
     /// The commits that the task has not taken yet.
     pub commits: Option<MergedCommits>,
+    /// How many [`MergedCommits`] have no outcome, here and in the task.
+    pub open_commits: usize,
     /// Until when the member tries to leave, once it is told to.
     pub leaves_until: Option<Instant>,
     /// The error of the first commit that has failed during a stop.
@@ -76,6 +78,7 @@ impl Member {
             id,
             epoch,
             commits,
+            open_commits: 0,
             leaves_until,
             failed_in_stop,
             attendance,
@@ -144,6 +147,7 @@ impl Member {
         checked.map_err(|unfit| self.refusal(ErrorKind::NotAvailable, partition, unfit))?;
         let next = consumed.map_or(next, |consumed| state.holdings.offset_after(partition, consumed));
         state.holdings.on_commit(partition, next);
+        state.open_commits += usize::from(state.commits.is_none());
         let commits = state.commits.get_or_insert_with(|| MergedCommits {
             offsets: BTreeMap::new(),
             until: self.env.now() + COMMIT_TIMEOUT,
@@ -157,6 +161,13 @@ impl Member {
             let outcome = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
             outcome.unwrap_or_else(|| Err(Error::stopped().unknown()))
         }))
+    }
+
+    fn not_left(&self) -> String {
+        format!(
+            "a member of the group {:?} has not left, so its partitions wait for its session to expire",
+            self.group
+        )
     }
 
     /// Has the member leave its group, once the commits under way have ended. Only the first call counts.
@@ -176,17 +187,19 @@ impl AcceptedWork for Member {
     fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
         let left = self.leave();
         Box::pin(async move {
-            let left = left.await;
-            self.lock().failed_in_stop.clone().map_or(left, Err)
+            if let Err(error) = left.await {
+                highwater_base::warn!("{}: {error}", self.not_left());
+            }
+            self.lock().failed_in_stop.clone().map_or(Ok(()), Err)
         })
     }
 
-    fn abandon(&self) -> String {
-        format!(
-            "a member of the group {:?} has not left, so its partitions wait for its session to expire, and its last \
-             commits may be lost",
-            self.group
-        )
+    fn abandon(&self) -> Undone {
+        let state = self.lock();
+        if state.open_commits == 0 && state.failed_in_stop.is_none() {
+            return Undone::Leaving(self.not_left());
+        }
+        Undone::Work(format!("{}, and its last commits may be lost", self.not_left()))
     }
 }
 

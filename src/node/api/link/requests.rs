@@ -408,22 +408,26 @@ impl KafkaCalls {
             reply(Answer::Deleted(response.and_then(|response| {
                 this.throttle(response.throttle_time_ms);
                 let returned = only(response.topics.iter().flat_map(|topic| &topic.partitions))?;
+                // A process without a node knows no mirrors, and no other refusal of a trim has this code.
+                if returned.error_code == ErrorCode::from(PartitionError::ReadOnly).wire() {
+                    return Err(PartitionError::ReadOnly);
+                }
                 this.check(returned.error_code)?;
                 Ok(Offset::from_wire(returned.low_watermark).unwrap_or_default())
             })));
         });
     }
 
-    /// Kafka's codes each stand for several refusals. The batches of this process are well formed, and a process without a
-    /// node knows no mirrors, so it goes by the leader's words.
+    /// Kafka's codes each stand for several refusals, which only the leader's words tell apart.
     fn check_append(&self, returned: &PartitionProduceResponse) -> Result<(), PartitionError> {
         use PartitionError as E;
-        self.check(returned.error_code).map_err(|error| match error {
-            E::InvalidBatch if returned.error_code == ErrorCode::InvalidRecord.wire() => E::KeyMissing,
-            E::InvalidBatch if returned.error_message.as_deref() == Some(&E::ReadOnly.to_string()) => {
-                E::ReadOnly
+        let is_named = |error: &E| returned.error_message.as_deref() == Some(&error.to_string());
+        self.check(returned.error_code).map_err(|error| {
+            match [E::InvalidBatch, E::TimestampTooOld, E::ReadOnly].into_iter().find(is_named) {
+                Some(named) => named,
+                None if returned.error_code == ErrorCode::InvalidRecord.wire() => E::KeyMissing,
+                None => error,
             }
-            _ => error,
         })
     }
 

@@ -231,6 +231,19 @@ impl Delivery {
         self.ticket.look(self.member.index)
     }
 
+    /// Waits for all records of this one's batch, and returns an error of one. The parts of a split end in any order.
+    pub(super) async fn whole_batch(self) -> Result<()> {
+        let (mut next, mut left, mut outcome) = (Some(Arc::clone(&self.ticket)), Vec::new(), Ok(()));
+        while let Some(ticket) = next {
+            outcome = outcome.and(Self::new(&ticket, 0).await.map(drop));
+            if let Some(Fate::Split(parts)) = ticket.fate.get() {
+                left.extend(parts.iter().map(|(_, part)| Arc::clone(part)));
+            }
+            next = left.pop();
+        }
+        outcome
+    }
+
     /// Identifies the batch that has the record now, for as long as this delivery exists.
     pub(super) fn batch_key(&self) -> usize {
         std::ptr::from_ref(self.ticket.find(self.member.index).0).addr()

@@ -191,7 +191,7 @@ impl Producer {
             // Another flush of this clone may take the error of these first.
             let mut seen = None;
             for delivery in place.turn().await? {
-                seen = seen.or(delivery.await.err());
+                seen = seen.or(delivery.whole_batch().await.err());
             }
             sender.report_failure(&reported).or(seen).map_or(Ok(()), Err)
         })

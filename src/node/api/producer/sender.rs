@@ -28,9 +28,9 @@ use super::spares::Spares;
 use crate::api::coalescing;
 use crate::api::handle_env::{HandleEnv, ProducerIdAndEpoch};
 use crate::api::inbox::{InboxOwner, ResponseInbox};
-use crate::api::record::{OwnedRecord, Record};
+use crate::api::record::{OwnedRecord, Record, negative_timestamp};
 use crate::api::routes::LeaderRoutes;
-use crate::api::stop::AcceptedWork;
+use crate::api::stop::{AcceptedWork, Undone};
 use crate::api::timer::Timer;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::image::{Image, Topic};
@@ -422,7 +422,8 @@ impl Sender {
 
     fn take(&self, state: &mut State, index: u32, call: &PublishCall<'_>) -> RecordTicket {
         let (index, record) = (index as usize, call.record);
-        if state.ended.is_some() || index >= state.queues.len() || self.is_too_large(state, record) {
+        let is_bad = record.has_negative_timestamp() || self.is_too_large(state, record);
+        if state.ended.is_some() || index >= state.queues.len() || is_bad {
             let error = self.refusal(state, index, record);
             return refuse(state, error);
         }
@@ -447,6 +448,8 @@ impl Sender {
             self.env.mark_metadata_stale();
             let why = format!("there is no partition {index}: the last one is {}", state.queues.len() - 1);
             Error::new(ErrorKind::Unknown, why)
+        } else if record.has_negative_timestamp() {
+            negative_timestamp(&self.topic)
         } else {
             too_large(&self.topic, record.batch_bytes_min())
         }
@@ -686,16 +689,16 @@ impl AcceptedWork for Sender {
         Box::pin(async move {
             for delivery in flushed.turn().await? {
                 // The failures are counted below.
-                let _ = delivery.await;
+                let _ = delivery.whole_batch().await;
             }
             self.failure_in_stop().map_or(Ok(()), Err)
         })
     }
 
-    fn abandon(&self) -> String {
+    fn abandon(&self) -> Undone {
         self.with(|state| self.end(state, &Error::stopped()));
         let late = || format!("the records for `{}` were acknowledged only then", self.topic);
-        self.failure_in_stop().map_or_else(late, |error| error.to_string())
+        Undone::Work(self.failure_in_stop().map_or_else(late, |error| error.to_string()))
     }
 }
 

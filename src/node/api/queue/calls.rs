@@ -9,13 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use highwater_queues::wire::{QueueCall, QueueReply, QueueRequest, TakeLimits};
-use highwater_shards::ids::{NodeId, PartitionIndex};
+use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError};
 use tokio::sync::watch;
 
 use crate::api::handle_env::HandleEnv;
 use crate::api::leader_calls::LeaderCalls;
-use crate::api::stop::AcceptedWork;
+use crate::api::stop::{AcceptedWork, Undone};
 use crate::api::{remote_changes, service};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::command::{Edit, QueueChange};
@@ -51,7 +51,7 @@ pub(super) struct WorkerCalls {
     settlements: watch::Sender<Settlements>,
 }
 
-/// How many calls that settle jobs have no answer yet, and how many have failed.
+/// How many calls that settle jobs have no answer yet, and how many have failed since a stop began.
 #[derive(Default)]
 struct Settlements {
     open: usize,
@@ -79,24 +79,27 @@ impl Drop for OpenSettlement {
 
 impl AcceptedWork for WorkerCalls {
     fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
-        let failed_before = self.settlements.borrow().failed;
+        self.settlements.send_modify(|of| of.failed = 0);
         Box::pin(async move {
             while !self.leave().await && !self.env.has_stopped() {
                 self.env.sleep(RETRY_BACKOFF).await;
             }
-            if self.settlements.borrow().failed == failed_before {
+            if self.settlements.borrow().failed == 0 {
                 return Ok(());
             }
-            let words = format!("the share group {:?} may get settled jobs again", self.group);
-            Err(Error::new(ErrorKind::NotAvailable, words))
+            Err(Error::new(ErrorKind::NotAvailable, self.unsettled()))
         })
     }
 
-    fn abandon(&self) -> String {
-        format!(
+    fn abandon(&self) -> Undone {
+        let Settlements { open, failed } = *self.settlements.borrow();
+        if open + failed > 0 {
+            return Undone::Work(self.unsettled());
+        }
+        Undone::Leaving(format!(
             "a worker of the share group {:?} has not left, so its jobs come again when their locks expire",
             self.group
-        )
+        ))
     }
 }
 
@@ -138,6 +141,10 @@ impl WorkerCalls {
             topic,
         });
         env.stop.register(&calls).map(|()| calls)
+    }
+
+    fn unsettled(&self) -> String {
+        format!("the share group {:?} may get settled jobs again", self.group)
     }
 
     /// Releases the worker's jobs at once. The result is ready when that and all settlements are answered, and says
@@ -205,6 +212,10 @@ impl WorkerCalls {
 
     pub fn leader(&self, index: u32) -> Option<NodeId> {
         self.env.image().partition(self.topic.partition_id(PartitionIndex(index)))?.leader
+    }
+
+    pub fn leader_epoch(&self, index: u32) -> Option<LeaderEpoch> {
+        Some(self.env.image().partition(self.topic.partition_id(PartitionIndex(index)))?.leader_epoch)
     }
 
     /// Returns a partition's leader, if that is another node.

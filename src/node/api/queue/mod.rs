@@ -170,7 +170,13 @@ fn jobs(calls: &WorkerCalls, partition: u32, acquired: &[AcquiredRange], records
             .collect(),
         topic: calls.topic.id,
     });
-    Ok(jobs.collect())
+    let jobs = Vec::from_iter(jobs);
+    if !jobs.iter().map(|job| job.offset).eq(acquired.iter().flat_map(|run| run.first..=run.last)) {
+        let why =
+            "the leader has sent other records than it has locked; they come again when their locks expire";
+        return Err(Error::new(ErrorKind::Damaged, why).about(&calls.topic.name, partition));
+    }
+    Ok(jobs)
 }
 
 impl Queue {

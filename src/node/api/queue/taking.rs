@@ -12,8 +12,8 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::FuturesUnordered;
-use highwater_queues::wire::{QueueReply, QueueRequest, TakeLimits};
-use highwater_shards::ids::NodeId;
+use highwater_queues::wire::{AckRange, AcknowledgeType, QueueReply, QueueRequest, TakeLimits};
+use highwater_shards::ids::{LeaderEpoch, NodeId};
 use highwater_shards::time::Instant;
 
 use super::calls::{RETRY_BACKOFF, Replied, WorkerCalls};
@@ -30,6 +30,8 @@ const PATIENCE: Duration = Duration::from_millis(100);
 const INQUIRY_PAUSE: Duration = Duration::from_millis(250);
 /// No group has shorter locks, so younger jobs need no look at its settings.
 const LOCK_DURATION_MIN: Duration = Duration::from_secs(1);
+/// No leader is replaced, and no job finished at its successor, in less time.
+const ELECTION_MIN: Duration = Duration::from_millis(10);
 
 /// Each partition is in one of `due`, `waiting` and `asked`.
 #[derive(Default)]
@@ -38,10 +40,9 @@ pub(super) struct TakeState {
     /// The partitions to ask, and those that are watched or rest.
     due: VecDeque<u32>,
     waiting: FuturesUnordered<BoxFuture<'static, u32>>,
-    /// The partitions that have not replied yet, with their leaders if those are other nodes.
-    asked: BTreeMap<u32, Option<NodeId>>,
-    /// Each reply comes with its partition, and the time when that was asked.
-    replies: FuturesUnordered<BoxFuture<'static, (u32, Instant, Replied)>>,
+    asked: BTreeMap<u32, AskedTake>,
+    /// Each reply comes with its partition.
+    replies: FuturesUnordered<BoxFuture<'static, (u32, Replied)>>,
     /// The partition that was asked last, and until when no other is.
     awaited: Option<(u32, Instant)>,
     /// Fires at that time at the latest. It is not moved for each take.
@@ -52,29 +53,55 @@ pub(super) struct TakeState {
     locked: Option<LockedJobs>,
 }
 
+/// A take that a partition has not replied to.
+struct AskedTake {
+    /// The leader, if that is another node.
+    far_leader: Option<NodeId>,
+    /// The locks began in no earlier epoch, and end with theirs even if the same node leads again.
+    epoch: Option<LeaderEpoch>,
+    /// The locks began no earlier. The reply's arrival would be no bound, since the network may have held it up.
+    at: Instant,
+}
+
 /// The jobs of one reply that no take has returned yet.
 struct LockedJobs {
     jobs: Vec<Job>,
     partition: u32,
-    leader: NodeId,
-    /// The locks began no earlier. The reply's arrival would be no bound, since the network may have held it up.
-    asked_at: Instant,
-    /// The group's setting. Its lookup is kept here, so that a dropped take does not begin it again.
+    asked: AskedTake,
+    /// The group's setting. The lookups are kept here, so that a dropped take does not begin them again.
     lock_duration: Option<Duration>,
     lookup: Option<BoxFuture<'static, Option<Duration>>>,
+    epoch_lookup: Option<BoxFuture<'static, ()>>,
 }
 
 impl LockedJobs {
-    /// Whether the locks may have expired, or have ended with their leader.
-    async fn are_stale(&mut self, calls: &Arc<WorkerCalls>) -> bool {
-        let age = || calls.env.now().since(self.asked_at);
+    async fn may_have_expired(&mut self, calls: &Arc<WorkerCalls>) -> bool {
+        let age = || calls.env.now().since(self.asked.at);
         if self.lock_duration.is_none() && age() >= LOCK_DURATION_MIN {
             self.lookup.get_or_insert_with(|| Arc::clone(calls).lock_duration().boxed());
             // Without the setting the jobs are kept. Dropped ones could stay locked for hours.
             self.lock_duration = Some(some(&mut self.lookup).await.unwrap_or(Duration::MAX));
         }
-        let has_expired = self.lock_duration.is_some_and(|duration| age() >= duration);
-        has_expired || calls.leader(self.partition).is_some_and(|leader| leader != self.leader)
+        self.lock_duration.is_some_and(|duration| age() >= duration)
+    }
+
+    /// An idle `Remote` hears of an election only after seconds, so it asks about jobs that an earlier take has left.
+    async fn look_up_epoch(&mut self, calls: &Arc<WorkerCalls>, take_began: Instant) {
+        if calls.env.remote.is_some() && self.asked.at + ELECTION_MIN < take_began {
+            let calls = Arc::clone(calls);
+            // Without an answer the jobs are kept.
+            let lookup = async move { _ = calls.env.load_topic(&calls.topic.name).await };
+            self.epoch_lookup.get_or_insert_with(|| lookup.boxed());
+            some(&mut self.epoch_lookup).await;
+        }
+    }
+
+    fn release(&self, calls: &WorkerCalls) {
+        let mut acks = Vec::new();
+        for &Job { offset, .. } in &self.jobs {
+            AckRange { first: offset, last: offset, kind: AcknowledgeType::Release }.push(&mut acks);
+        }
+        calls.tell(self.partition, QueueRequest::Settle(acks));
     }
 }
 
@@ -93,11 +120,12 @@ impl TakeState {
     /// Waits for jobs. Returns `None` if the topic was deleted.
     pub async fn take(&mut self, calls: &Arc<WorkerCalls>, count: usize) -> Result<Option<Vec<Job>>> {
         let (_taking, mut images) = (calls.begin_taking(), calls.env.images.clone());
+        let began = calls.env.now();
         loop {
             if calls.env.stop.has_begun() {
                 return Err(Error::stopped());
             }
-            if let Some(jobs) = self.take_locked(calls, count).await {
+            if let Some(jobs) = self.take_locked(calls, count, began).await {
                 return Ok(Some(jobs));
             }
             images.mark_unchanged();
@@ -107,7 +135,7 @@ impl TakeState {
             self.ask(calls, count);
             tokio::select! {
                 biased;
-                Some((index, asked_at, replied)) = self.replies.next() => self.on_reply(calls, index, asked_at, replied)?,
+                Some((index, replied)) = self.replies.next() => self.on_reply(calls, index, replied)?,
                 verdict = some(&mut self.inquiry) => verdict?,
                 Some(index) = self.waiting.next() => self.due.push_back(index),
                 () = some(&mut self.alarm) => {}
@@ -117,10 +145,21 @@ impl TakeState {
     }
 
     /// Returns jobs that have come already. Stale ones are dropped, and their leader delivers them again.
-    async fn take_locked(&mut self, calls: &Arc<WorkerCalls>, count: usize) -> Option<Vec<Job>> {
+    async fn take_locked(
+        &mut self,
+        calls: &Arc<WorkerCalls>,
+        count: usize,
+        began: Instant,
+    ) -> Option<Vec<Job>> {
         let locked = self.locked.as_mut()?;
-        if locked.are_stale(calls).await {
+        locked.look_up_epoch(calls, began).await;
+        if locked.may_have_expired(calls).await {
             self.locked = None;
+            return None;
+        }
+        if calls.leader_epoch(locked.partition) != locked.asked.epoch {
+            // If the leader was ahead of this process's metadata, the locks are of the new epoch and still hold.
+            self.locked.take()?.release(calls);
             return None;
         }
         let rest = locked.jobs.split_off(count.min(locked.jobs.len()));
@@ -135,16 +174,18 @@ impl TakeState {
         self.due.extend(std::mem::replace(&mut self.partitions, partitions)..partitions);
         self.awaited.take_if(|(_, until)| *until <= now);
         // Another node responds in order, so a second take would only wait behind the first.
-        let is_free =
-            |leader: Option<NodeId>| leader.is_none() || self.asked.values().all(|other| *other != leader);
+        let is_free = |leader: Option<NodeId>| {
+            leader.is_none() || self.asked.values().all(|other| other.far_leader != leader)
+        };
         if self.awaited.is_none()
             && let Some(place) = self.due.iter().position(|index| is_free(calls.far_leader(*index)))
             && let Some(index) = self.due.remove(place)
         {
             let records = count.try_into().unwrap_or(u32::MAX);
             let take = QueueRequest::Take(TakeLimits { records, bytes: TAKE_BYTES, has_company: false });
-            self.replies.push(calls.call(index, take).map(move |replied| (index, now, replied)).boxed());
-            self.asked.insert(index, calls.far_leader(index));
+            let (far_leader, epoch) = (calls.far_leader(index), calls.leader_epoch(index));
+            self.asked.insert(index, AskedTake { far_leader, epoch, at: now });
+            self.replies.push(calls.call(index, take).map(move |replied| (index, replied)).boxed());
             self.awaited = Some((index, now + PATIENCE));
         }
         if let Some((_, until)) = self.awaited.filter(|_| !self.due.is_empty()) {
@@ -152,14 +193,8 @@ impl TakeState {
         }
     }
 
-    fn on_reply(
-        &mut self,
-        calls: &Arc<WorkerCalls>,
-        index: u32,
-        asked_at: Instant,
-        replied: Replied,
-    ) -> Result<()> {
-        let leader = self.asked.remove(&index).flatten().unwrap_or(calls.env.node);
+    fn on_reply(&mut self, calls: &Arc<WorkerCalls>, index: u32, replied: Replied) -> Result<()> {
+        let asked = self.asked.remove(&index).expect("a reply has its take");
         self.awaited.take_if(|(awaited, _)| *awaited == index);
         if let Ok((QueueReply::Taken { acquired, .. }, records)) = replied {
             self.inquiry = None;
@@ -171,14 +206,9 @@ impl TakeState {
             self.due.extend(std::iter::from_fn(|| self.waiting.next().now_or_never()?));
             self.due.push_back(index);
             let jobs = jobs(calls, index, &acquired, records)?;
-            self.locked = Some(LockedJobs {
-                jobs,
-                partition: index,
-                leader,
-                asked_at,
-                lock_duration: None,
-                lookup: None,
-            });
+            let (lock_duration, lookup, epoch_lookup) = Default::default();
+            self.locked =
+                Some(LockedJobs { jobs, partition: index, asked, lock_duration, lookup, epoch_lookup });
             return Ok(());
         }
         self.waiting.push(calls.env.sleep(RETRY_BACKOFF).map(move |()| index).boxed());
@@ -285,12 +315,11 @@ mod tests {
     }
 
     #[test]
-    fn late_job_of_a_former_leader_is_dropped() {
-        with_late_reply("late-deposed", 600_000, |engine, queue| {
-            // The one node cannot lose the partition, so the worker is told that it had asked another.
-            queue.worker.try_lock().unwrap().taking.asked.insert(0, Some(NodeId(99)));
-            publish(engine, "next");
-            assert_eq!(take_one(queue).offset, 2);
+    fn late_job_that_was_asked_for_in_another_epoch_is_given_back() {
+        with_late_reply("late-deposed", 600_000, |_, queue| {
+            queue.worker.try_lock().unwrap().taking.asked.get_mut(&0).unwrap().epoch = None;
+            let job = take_one(queue);
+            assert_eq!((job.offset, job.delivery), (1, 2));
         });
     }
 }

@@ -34,7 +34,7 @@ use super::senders::ChannelSlot;
 use crate::api::coalescing::{CoalescingWindow, WaiterInterest};
 use crate::api::handle_env::{BATCH_BYTES_MAX, HandleEnv};
 use crate::api::routes::LeaderRoutes;
-use crate::api::stop::AcceptedWork;
+use crate::api::stop::{AcceptedWork, Undone};
 use crate::api::timer::Timer;
 use crate::handle::{Error, ErrorKind, Result, sleep_on, wait_on, wait_on_for};
 use crate::metadata::image::{FeatureLevel, Image};
@@ -357,8 +357,11 @@ impl AcceptedWork for CallQueues {
         Box::pin(async move { ended.await.into_iter().flatten().next().map_or(Ok(()), Err) })
     }
 
-    fn abandon(&self) -> String {
-        format!("calls of the service `{}` have no answer, and may or may not take effect", self.name)
+    fn abandon(&self) -> Undone {
+        Undone::Work(format!(
+            "calls of the service `{}` have no answer, and may or may not take effect",
+            self.name
+        ))
     }
 }
 

@@ -84,7 +84,7 @@ impl Transaction {
     ///
     /// # Errors
     /// When there is no such topic or partition, the topic was deleted since this handle first wrote to it, the record
-    /// is too large for it, or the transaction has 32 MiB. The transaction stays as it was.
+    /// is too large for it or has a timestamp below -1, or the transaction has 32 MiB. The transaction stays as it was.
     pub fn publish(&mut self, topic: &str, record: Record<'_>) -> Result<()> {
         self.rights.check(&self.env, Operation::Write, Resource::Topic(topic))?;
         let known = self.topics.get(topic).map(|known| known.leaders.routes.id);
@@ -109,6 +109,9 @@ impl Transaction {
             record.partition.or(record.key.map(|key| of_key(key, count))).unwrap_or(self.turn % count);
         if index >= count {
             return Err(Error::new(ErrorKind::Unknown, format!("there is no partition {topic}/{index}")));
+        }
+        if record.has_negative_timestamp() {
+            return Err(super::record::negative_timestamp(topic));
         }
         if record.batch_bytes_min() > batch_bytes_max || self.content.bytes + len > BYTES_MAX {
             let words = format!(

@@ -20,7 +20,7 @@ use crate::api::coordinator::{Coordinator, CoordinatorFailure, REPLACED, REQUEST
 use crate::api::group::{Ending, TransactionInput};
 use crate::api::handle_env::HandleEnv;
 use crate::api::leader_calls::LeaderCalls;
-use crate::api::stop::{AcceptedWork, SharedOutcome};
+use crate::api::stop::{AcceptedWork, SharedOutcome, Undone};
 use crate::handle::{Error, ErrorKind, Outcome, Reason, Result};
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::kafka::messages::transactions::{
@@ -75,8 +75,12 @@ impl AcceptedWork for AcceptedCommits {
         if self.line.unfinished() == 0 { Box::pin(async { Ok(()) }) } else { Box::pin(self.outcome.get()) }
     }
 
-    fn abandon(&self) -> String {
-        format!("{} transactions of {:?} may or may not be committed", self.line.unfinished(), self.id)
+    fn abandon(&self) -> Undone {
+        Undone::Work(format!(
+            "{} transactions of {:?} may or may not be committed",
+            self.line.unfinished(),
+            self.id
+        ))
     }
 }
 
@@ -336,10 +340,12 @@ impl Attempt {
 fn halves(batch: &[u8]) -> [BatchWriter; 2] {
     let header = batch::parse_header(batch).expect("this process has written it");
     let mut halves = [BatchWriter::default(), BatchWriter::default()];
-    for record in batch::Records::new(&header, &batch[HEADER_BYTES..]).flatten() {
+    for record in batch::Records::new(&header, &batch[HEADER_BYTES..]) {
+        let record = record.expect("this process has written it");
         let half = &mut halves[usize::from(record.offset_delta >= header.records / 2)];
         let headers = Vec::from_iter(record.headers());
         half.push(header.timestamp_ms(record.timestamp_delta_ms), record.key, record.value, &headers);
     }
+    assert_eq!(halves[0].records() + halves[1].records(), header.records, "a split keeps every record");
     halves
 }

@@ -65,3 +65,16 @@ fn a_stop_without_a_quorum_ends_and_fails_what_is_under_way() {
     done(published).unwrap_err();
     done(committed).unwrap_err();
 }
+
+#[test]
+fn the_last_node_stops_well_although_its_member_and_its_worker_cannot_leave() {
+    let mut cluster = Cluster::start();
+    cluster.create("t");
+    let engine = cluster.take(0);
+    let (mut group, _worker) =
+        (engine.group("g", "t").join().unwrap(), done(engine.queue("w", "t").open()).unwrap());
+    assigned(&mut group);
+    (1..3).for_each(|at| done(cluster.take(at).shutdown()).unwrap());
+    engine.set_stop_timeout(BOUND);
+    done(engine.shutdown()).unwrap();
+}

@@ -334,6 +334,7 @@ impl PartitionSendQueue {
         }
         let OpenBatch { batch, writer, .. } = self.open.pop_front()?;
         let (records, base_sequence) = (writer.records(), Sequence(self.sequence));
+        assert_eq!(records, batch.records, "each accepted record is in its batch");
         self.sequence = self.sequence.wrapping_add(records) & i32::MAX as u32;
         self.usual_bytes = writer.bytes();
         self.coalescing.on_sent(now);
@@ -386,6 +387,8 @@ impl PartitionSendQueue {
             let first = self.sealed.pop_front().expect("there is one");
             self.ended.spent.push((first.batch.ticket, first.bytes));
         }
+        // Each record takes some of the buffer from its call to its outcome.
+        assert_eq!(self.is_idle(), self.buffered_bytes == 0, "each accepted record gets one outcome");
         if self.has_in_flight() {
             return;
         }
@@ -438,6 +441,14 @@ impl PartitionSendQueue {
                 if first.batch.records > 1 && !first.is_doubtful && !is_bound =>
             {
                 self.reopen(first.batch.records.div_ceil(2));
+            }
+            // The refusal's own reason would tell the program to give up good records.
+            E::BatchTooLarge | E::KeyMissing | E::InvalidTimestamp | E::TimestampTooOld
+                if first.batch.records > 1 =>
+            {
+                let why =
+                    format!("the batch cannot be repeated in parts after an unanswered attempt, and {error}");
+                self.fail_first(Error::new(ErrorKind::NotAvailable, why).about(&self.topic, self.index));
             }
             E::BatchTooLarge => self.fail_first(too_large(&self.topic, first.bytes.len())),
             E::Denied => self.fail_first(Error::denied(&self.topic)),
@@ -495,7 +506,8 @@ impl PartitionSendQueue {
         let plain =
             batch::plain_records(&header, bytes, usize::MAX, &mut unpacked).expect("it was written here");
         let (mut parts, mut tickets) = (Vec::<OpenBatch>::new(), Vec::new());
-        for (index, record) in (0..).zip(batch::Records::new(&header, plain).map_while(Result::ok)) {
+        for (index, record) in (0..).zip(batch::Records::new(&header, plain)) {
+            let record = record.expect("it was written here");
             let (key, value, timestamp_ms) =
                 (record.key, record.value, Some(header.timestamp_ms(record.timestamp_delta_ms)));
             let record =
@@ -515,6 +527,8 @@ impl PartitionSendQueue {
             last.batch.records += 1;
             record.write(&mut last.writer, 0);
         }
+        let records: u32 = parts.iter().map(|part| part.writer.records()).sum();
+        assert_eq!(records, whole.records, "a split keeps every record");
         whole.ticket.split(tickets, &mut self.ended.woken);
         parts
     }
@@ -576,7 +590,7 @@ impl PartitionSendQueue {
         }
     }
 
-    /// Returns deliveries that all end only when every record so far has.
+    /// Returns deliveries whose batches all end only when every record so far has.
     pub fn last(&self) -> impl Iterator<Item = Delivery> {
         let sealed = self.sealed.iter().map(|of| (&of.batch, of.batch.records));
         // Acknowledgements may come in any order.

@@ -331,3 +331,73 @@ fn a_batch_lingers_until_its_own_time_or_until_it_is_full() {
     rig.pass(ms(5));
     assert_eq!(rig.sent(), [(0, 2, 1)]);
 }
+
+#[cfg(feature = "compression")]
+#[test]
+fn a_compressed_batch_keeps_its_records_when_it_is_numbered_anew() {
+    for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
+        let mut rig = Rig::new(SendOptions { codec, ..SendOptions::default() });
+        let deliveries = [(); 2].map(|()| push(&mut rig.queue, &Record::new(&[7; 200]), rig.now).0);
+        assert_eq!(rig.sent(), [(0, 0, 2)]);
+        rig.refuse(1, PartitionError::OutOfOrderSequence);
+        rig.pass(RETRY);
+        assert_eq!(rig.sent(), [(1, 0, 2)], "{codec:?}");
+        rig.ack(2, 5);
+        assert_eq!(deliveries.map(outcome), [Some(Ok(5)), Some(Ok(6))]);
+    }
+}
+
+#[test]
+fn a_flush_waits_for_every_part_of_a_split_batch() {
+    use futures_util::FutureExt as _;
+    let mut rig = Rig::new(SendOptions::default());
+    (0..3).for_each(|_| drop(push(&mut rig.queue, &Record::new(&[7; 200]), rig.now)));
+    assert_eq!(rig.sent(), [(0, 0, 3)]);
+    let mut flush = futures_util::future::join_all(rig.queue.last().map(Delivery::whole_batch));
+    rig.refuse(1, PartitionError::BatchTooLarge);
+    assert_eq!(rig.sent(), [(1, 0, 1)]);
+    rig.ack(2, 0);
+    assert_eq!(rig.sent(), [(1, 1, 1), (1, 2, 1)]);
+    rig.ack(4, 2);
+    assert_eq!((&mut flush).now_or_never(), None);
+    rig.pass(SendOptions::default().timeout);
+    assert!(flush.now_or_never().unwrap()[0].is_err());
+}
+
+#[test]
+fn a_refused_batch_that_may_be_stored_is_not_split_and_blames_no_record() {
+    for refusal in [PartitionError::KeyMissing, PartitionError::BatchTooLarge] {
+        let mut rig = Rig::new(SendOptions::default());
+        let deliveries = [rig.push(), rig.push()];
+        for (attempt, error) in [(1, PartitionError::TimedOut), (2, refusal)] {
+            assert_eq!(rig.sent(), [(0, 0, 2)]);
+            rig.refuse(attempt, error);
+            rig.pass(RETRY);
+        }
+        let errors = deliveries.map(|delivery| delivery.look().unwrap().unwrap_err());
+        assert_eq!(errors.map(|error| (error.reason(), error.outcome())), [(None, Outcome::Unknown); 2]);
+    }
+}
+
+#[test]
+fn deliveries_follow_their_records_through_a_split_and_a_denial() {
+    use futures_util::FutureExt as _;
+    let (mut rig, mut all) = (Rig::new(SendOptions::default()), crate::api::Deliveries::new());
+    (0..2).for_each(|tag| all.push(rig.push(), tag));
+    let mut next = || all.next().now_or_never().map(|(tag, of)| (tag, of.err().map(|error| error.kind())));
+    assert_eq!((rig.sent(), next()), (vec![(0, 0, 2)], None));
+    let answers = [
+        (Some(PartitionError::KeyMissing), None),
+        (None, Some((0, None))),
+        (Some(PartitionError::Denied), Some((1, Some(ErrorKind::Denied)))),
+    ];
+    for (attempt, (refusal, reported)) in (1..).zip(answers) {
+        match refusal {
+            Some(error) => rig.refuse(attempt, error),
+            None => rig.ack(attempt, 0),
+        }
+        std::mem::take(&mut rig.queue.ended.woken).wake();
+        rig.sent();
+        assert_eq!(next(), reported);
+    }
+}
