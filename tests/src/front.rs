@@ -244,6 +244,13 @@ impl Front for SimFront {
         }
     }
 
+    fn timestamp_ahead_ms_max(&self, view: &Self::View, partition: PartitionId) -> i64 {
+        // Without the topic's own setting there is no limit, since the clocks of a run may jump far.
+        let topic = view.image.topic_by_id(partition.topic);
+        let limit = topic.and_then(|topic| topic.config.get("message.timestamp.after.max.ms"));
+        limit.map_or(i64::MAX, |limit| limit.parse().expect("the metadata has checked it"))
+    }
+
     fn follows_batch(&self, conn: ConnId, token: Token) -> bool {
         let has_kafka_session = is_kafka(conn) || (self.speaks_kafka && conn.listener() == 0);
         has_kafka_session && self.kafka.as_ref().is_some_and(|kafka| kafka.follows_batch(conn, token))

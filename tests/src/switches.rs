@@ -116,6 +116,7 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         Switch::new("balancer", balancing.is_some(), counts.moves_of_the_balancer),
         Switch::new("queue_deposals", apps.deposals && apps.queues, counts.queue_leaders_outrun),
         Switch::new("orderly_stops", apps.handles && !apps.mirror, counts.orderly_stops),
+        Switch::new("refused_records", apps.handles, counts.handle_records_refused),
         Switch::new("unfinished_stops", apps.handles && !apps.mirror, counts.unfinished_stops),
     ];
     let (users, space) = (of_users(users.as_ref(), counts), of_space(space.as_ref(), counts));

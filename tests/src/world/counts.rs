@@ -89,6 +89,7 @@ counts! {
     handle_records_failed,
     handle_records_read,
     /// Times that a consumer went back after an election had lost records.
+    handle_records_refused,
     handle_rewinds,
     handle_transactions,
     handle_transactions_failed,

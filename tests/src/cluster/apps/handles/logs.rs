@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
-use highwater_shards::batch::{Attributes, BatchWriter};
+use highwater_shards::batch::{Attributes, BatchWriter, Records, plain_records};
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::transaction::ledger::CommittedFilter;
 
-use crate::checkers::batches::{header, offsets, records};
+use crate::checkers::batches::{header, offsets};
 use crate::cluster::apps::env::TaskEnv;
 use crate::cluster::apps::topics::{append, read};
 
@@ -26,10 +26,19 @@ pub fn label(value: Option<&[u8]>) -> Label {
     [0, 1].map(|at| u64::from_be_bytes(numbers[at]))
 }
 
+fn labels(batch: &[u8]) -> Vec<Label> {
+    let (header, mut unpacked) = (header(batch), Vec::new());
+    let plain = plain_records(&header, batch, 1 << 20, &mut unpacked).expect("a node serves whole batches");
+    Records::new(&header, plain).map(|record| label(record.expect("and whole records").value)).collect()
+}
+
 /// Sends a batch once, and returns whether it is acknowledged.
 pub async fn write(env: &Rc<TaskEnv>, partition: PartitionId, labels: &[Label]) -> bool {
     let mut batch = BatchWriter::default();
-    labels.iter().for_each(|label| batch.push(env.wall_ms(), None, Some(&value(*label, 0)), &[]));
+    for value in labels.iter().map(|label| value(*label, 0)) {
+        // A compacted topic needs a key.
+        batch.push(env.wall_ms(), Some(&value), Some(&value), &[]);
+    }
     let op = append(batch.finish(Attributes::default(), None));
     matches!(env.ask_leader(partition, op).await, Answer::Appended(Ok(_)))
 }
@@ -48,7 +57,7 @@ pub async fn committed(env: &Rc<TaskEnv>, partition: PartitionId) -> Vec<Label> 
             next = offsets(out.records.last().ok_or_else(unread)?).end;
             let mut filter = CommittedFilter::new(&out.aborted);
             let delivered = out.records.iter().filter(|batch| filter.delivers(&header(batch)));
-            all.extend(delivered.flat_map(|batch| records(batch)).map(|record| label(record.value)));
+            all.extend(delivered.flat_map(|batch| labels(batch)));
         }
         Ok(all)
     };

@@ -2,6 +2,7 @@
 //!
 //! The handles reach their own node's shards directly, and all else through the shards' Kafka front.
 
+mod drafts;
 mod drills;
 mod local;
 mod logs;
@@ -66,6 +67,7 @@ impl HandleLoad {
         let odds = [
             (StreamKind::Durable, 700),
             (StreamKind::Remade, 300),
+            (StreamKind::Strict, 400),
             (StreamKind::Lossy, if env.config.damage.is_some() || env.config.absences { 0 } else { 400 }),
         ];
         let kinds = odds.into_iter().filter(|(_, odds)| env.chance(*odds));
@@ -82,6 +84,7 @@ impl HandleLoad {
             when(env.partitions(topic).is_empty(), env.create(topic, 1, &[("cleanup.policy", "compact")]))
                 .await;
         }
+        env.create(streams::IDLE, 1, &[]).await;
         for stream in &self.streams {
             stream.create().await;
         }

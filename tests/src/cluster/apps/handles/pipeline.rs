@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{Shared, join, join_all, join3};
-use highwater::api::{Group, GroupEvent, Record, Records, Transaction};
+use highwater::api::{Group, GroupEvent, Record, Records, Start, Transaction};
 use highwater::metadata::command::Edit;
 use highwater::{ErrorKind, Outcome, Pending, Result};
 
@@ -16,7 +16,7 @@ use super::program::{PASSING, Program};
 use super::programs::Programs;
 use super::{ONCE, OWNERSHIP, logs};
 use crate::checkers::batches::Visibility;
-use crate::cluster::apps::env::TaskEnv;
+use crate::cluster::apps::env::{MS, TaskEnv};
 use crate::cluster::apps::queues::change;
 use crate::cluster::controls::set;
 
@@ -47,7 +47,13 @@ struct Member {
 impl Member {
     async fn join(program: &Rc<Program>, group: &str) -> Option<Self> {
         program.find(ORDERS).await?;
-        let joined = program.handles.group(group, ORDERS).join();
+        let env = &program.env;
+        let builder =
+            program.handles.group(group, ORDERS).from(env.pick(&[Start::Earliest, Start::TimestampMs(0)]));
+        let is_impatient = env.strikes(300);
+        let joined =
+            if is_impatient { builder.max_poll_interval(MS * env.pick(&[500, 2000])) } else { builder }
+                .join();
         let group = joined.inspect_err(|error| program.expect("a join", error, &[])).ok()?;
         Some(Self { program: Rc::clone(program), group, owned: BTreeMap::new() })
     }

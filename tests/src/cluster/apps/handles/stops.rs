@@ -170,7 +170,8 @@ impl Stops {
         Ok(producer)
     }
 
-    /// Runs the handles' part of the stop, and checks its outcome against that of the work. Returns whether it succeeded.
+    /// Runs the handles' part of the stop, and checks its outcome against that of the work. Returns whether it
+    /// succeeded before its bound, so that the members must have left.
     async fn finish(&self, program: &Program, is_sound: bool) -> bool {
         let env = &self.env;
         let bound =
@@ -194,7 +195,9 @@ impl Stops {
                 format!("the stop of {program} has succeeded, and {what} has the outcome {outcome:?}")
             });
         }
-        true
+        let is_early = env.now() < due && !program.has_stopped();
+        env.check(is_early || !is_sound, STOP, || format!("{program} cannot leave a sound cluster"));
+        is_early
     }
 
     /// Checks that a stop which has begun refuses a record and a transaction.

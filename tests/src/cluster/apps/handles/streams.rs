@@ -10,23 +10,27 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, join3};
-use highwater::api::{Consumer, Placed, Producer, Record, Records, Start, simulated};
-use highwater::metadata::command::Command;
+use highwater::api::{Compression, Consumer, Deliveries, Placed, Producer, Records, Start, simulated};
+use highwater::metadata::command::{Command, SetTopicConfig};
 use highwater::{ErrorKind, Outcome, Reason, Result};
 use highwater_shards::ids::{PartitionId, TopicId};
 
-use super::logs::{self, LABEL_BYTES, Label};
+use super::drafts::{Draft, LOWEST_LIMIT, STRICT};
+use super::logs::{self, Label};
 use super::program::{PASSING, Program};
 use super::programs::Programs;
 use super::{CANCELLATION, LIMITS, ONCE, ORDER, PROGRESS};
 use crate::cluster::apps::env::{MS, TaskEnv};
 use crate::cluster::apps::when;
+use crate::cluster::controls::set;
 use crate::net::node_id;
 use crate::world::{Intervention, SimFault};
 
 const PARTITIONS: u32 = 2;
-/// What a batch needs beside the value of its only record, if that has 64 to 8,000 bytes.
-const OVERHEAD_BYTES: usize = 70;
+/// A topic without records, which some consumers read too.
+pub const IDLE: &str = "unwritten";
+const CODECS: [Compression; 4] =
+    [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
 /// The timeout of a producer that sets none.
 const USUAL_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -37,6 +41,8 @@ pub enum StreamKind {
     Remade,
     /// It has unclean elections.
     Lossy,
+    /// It refuses some records, may recompress the others, and has its limit lowered.
+    Strict,
 }
 
 impl StreamKind {
@@ -45,6 +51,7 @@ impl StreamKind {
             Self::Durable => "durable",
             Self::Remade => "remade",
             Self::Lossy => "lossy",
+            Self::Strict => "strict",
         }
     }
 }
@@ -68,6 +75,7 @@ struct ProducerSettings {
     is_durable: bool,
     timeout: Duration,
     linger: Duration,
+    codec: Compression,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +83,7 @@ struct SentRecord {
     /// `None` for a record that is written without a handle.
     by: Option<ProducerSettings>,
     partition: u32,
+    flaw: Option<Reason>,
     fate: Fate,
 }
 
@@ -114,7 +123,7 @@ impl Stream {
         let (env, programs, (sent, readings, ends_from)) =
             (Rc::clone(env), Rc::clone(programs), Default::default());
         Rc::new(Self {
-            bytes_max: env.pick(&[300, 1000, 4000]),
+            bytes_max: env.pick(&[LOWEST_LIMIT, 1000, 4000]),
             env,
             programs,
             kind,
@@ -127,6 +136,10 @@ impl Stream {
     pub async fn create(&self) {
         let (env, topic, bytes_max) = (&self.env, self.kind.topic(), self.bytes_max.to_string());
         let limit = ("max.message.bytes", bytes_max.as_str());
+        if self.kind == StreamKind::Strict {
+            let codec = ("compression.type", env.pick(&["producer", "producer", "uncompressed", "lz4"]));
+            return env.create(topic, PARTITIONS.into(), &[[limit, codec], STRICT].concat()).await;
+        }
         if self.kind != StreamKind::Lossy {
             return env.create(topic, PARTITIONS.into(), &[limit]).await;
         }
@@ -147,7 +160,8 @@ impl Stream {
         let consumer =
             |_| self.programs.keep_running(|| env.is_loading(), |program| Rc::clone(self).consume(program));
         let write = async {
-            let disturb = join(
+            let disturb = join3(
+                when(self.kind == StreamKind::Strict, self.move_limit()),
                 when(self.kind == StreamKind::Remade, self.remake()),
                 when(self.kind == StreamKind::Lossy, self.diverge()),
             );
@@ -181,13 +195,23 @@ impl Stream {
 
     fn register(&self, by: Option<ProducerSettings>, topic: TopicId, partition: u32) -> Label {
         let mut sent = self.sent.borrow_mut();
-        sent.push(SentRecord { by, partition, fate: Fate::Unknown });
+        sent.push(SentRecord { by, partition, flaw: None, fate: Fate::Unknown });
         [sent.len() as u64 - 1, number_of(topic)]
     }
 
     async fn write_directly(&self, partition: PartitionId) {
         let label = self.register(None, partition.topic, partition.index.0);
         self.env.within(100 * MS, logs::write(&self.env, partition, &[label])).await;
+    }
+
+    async fn move_limit(&self) {
+        let (env, topic) = (&self.env, self.env.partitions(self.kind.topic())[0].topic);
+        while env.has_faults.get() {
+            env.sleep(env.pace(12)).await;
+            let limit = env.pick(&[LOWEST_LIMIT, self.bytes_max]).to_string();
+            let changes = vec![set("max.message.bytes", &limit)];
+            env.commit(vec![Command::SetTopicConfig(vec![SetTopicConfig { topic, changes }])]).await;
+        }
     }
 
     async fn remake(&self) {
@@ -242,8 +266,13 @@ impl Stream {
             is_durable: !is_leader_only && self.kind != StreamKind::Lossy,
             timeout: env.pick(&[30 * MS, 300 * MS, 1500 * MS, USUAL_TIMEOUT, USUAL_TIMEOUT]),
             linger: MS * env.pick(&[0, 0, 0, 1, 20]),
+            codec: if env.chance(500) { env.pick(&CODECS) } else { Compression::None },
         };
-        let builder = program.handles.producer(self.kind.topic()).idempotent(settings.is_idempotent);
+        let builder = program
+            .handles
+            .producer(self.kind.topic())
+            .idempotent(settings.is_idempotent)
+            .compression(settings.codec);
         let builder = builder.timeout(settings.timeout).linger(settings.linger).buffer_bytes(env.pick(&[
             1,
             600,
@@ -258,9 +287,8 @@ impl Stream {
         let (mut waits, mut dropped) = (Vec::new(), Vec::new());
         while program.is_loading() && !env.chance(40) {
             for _ in 0..env.pick(&[1, 1, 3, 10]) {
-                let (id, partition, value) = self.draw(settings);
-                let record = Record::new(&value).partition(partition);
-                let (called, is_too_large) = (env.now(), value.len() + OVERHEAD_BYTES > self.bytes_max);
+                let (id, partition, draft) = self.draw(settings);
+                let (record, called) = (draft.record().partition(partition), env.now());
                 let outcome = match env.below(8) {
                     0 => match program.wait("room", producer.enqueue(record)).await {
                         Ok(delivery) => {
@@ -273,7 +301,9 @@ impl Stream {
                     1 => match producer.try_enqueue(record) {
                         Ok(delivery) => {
                             program.watch("a record", delivery.clone());
-                            delivery.boxed()
+                            let mut deliveries = Deliveries::new();
+                            deliveries.push(delivery, ());
+                            async move { deliveries.next().await.1 }.boxed()
                         }
                         Err(_) => {
                             self.sent.borrow_mut()[id].fate = Fate::NotWritten;
@@ -286,7 +316,7 @@ impl Stream {
                 waits.push(program.run(async move {
                     let due = called + settings.timeout + settings.linger;
                     if let Some(outcome) = stream.await_delivery(&own, outcome, due).await {
-                        stream.on_outcome(&own, id, is_too_large, outcome);
+                        stream.on_outcome(&own, id, outcome);
                     }
                 }));
             }
@@ -298,15 +328,12 @@ impl Stream {
         join_all(waits).await;
     }
 
-    fn draw(&self, settings: ProducerSettings) -> (usize, u32, Vec<u8>) {
+    fn draw(&self, settings: ProducerSettings) -> (usize, u32, Draft) {
         let partition = self.env.pick(&[0, 0, 1]);
-        let len = match self.env.below(40) {
-            0 => self.bytes_max - OVERHEAD_BYTES + 1,
-            1 => self.bytes_max - OVERHEAD_BYTES,
-            _ => LABEL_BYTES + self.env.below(100) as usize,
-        };
         let label = self.register(Some(settings), settings.topic, partition);
-        (label[0] as usize, partition, logs::value(label, len))
+        let draft = Draft::draw(&self.env, label, self.bytes_max, self.kind == StreamKind::Strict);
+        self.sent.borrow_mut()[label[0] as usize].flaw = draft.flaw;
+        (label[0] as usize, partition, draft)
     }
 
     /// Waits for a record's outcome at once, late, or for a moment only. Checks that it comes by `due`.
@@ -336,7 +363,7 @@ impl Stream {
         Some(outcome)
     }
 
-    fn on_outcome(&self, program: &Program, id: usize, is_too_large: bool, outcome: Result<Placed>) {
+    fn on_outcome(&self, program: &Program, id: usize, outcome: Result<Placed>) {
         let (env, record) = (&self.env, &mut self.sent.borrow_mut()[id]);
         env.tell(|| format!("record {id} of {}/{}: {outcome:?}", self.kind.topic(), record.partition));
         let error = match outcome {
@@ -355,10 +382,16 @@ impl Stream {
             record.fate = Fate::NotWritten;
         }
         let settings = record.by.expect("a producer has sent it");
+        let has_doubt = error.to_string().contains("cannot be repeated");
         match error.kind() {
-            _ if error.reason() == Some(Reason::RecordTooLarge) => env.check(is_too_large, LIMITS, || {
-                format!("{program}: record {id}, which fits, fails with {error:?}")
-            }),
+            _ if matches!(error.reason(), Some(Reason::RecordTooLarge | Reason::RecordRefused)) => {
+                env.counts().handle_records_refused += u64::from(record.flaw == Some(Reason::RecordRefused));
+                env.check(error.reason() == record.flaw, LIMITS, || {
+                    format!("{program}: record {id} fails with {error:?}, and is {record:?}")
+                });
+            }
+            // A refused batch cannot be split or numbered anew if an earlier attempt may be in the log.
+            ErrorKind::NotAvailable if self.kind == StreamKind::Strict && has_doubt => {}
             ErrorKind::Unknown if env.image().topic_by_id(settings.topic).is_none() => {}
             _ if settings.timeout == USUAL_TIMEOUT && settings.is_idempotent => {
                 program.expect("a record", &error, &[ErrorKind::StorageFull])
@@ -389,6 +422,7 @@ impl Stream {
                 ONCE,
                 what("was said to be not written, and is stored"),
             );
+            env.check(record.flaw != Some(Reason::RecordRefused), LIMITS, what("is bad, and is stored"));
             let is_new = stored.insert(id);
             if let Some(by) = record.by.filter(|by| by.is_idempotent && by.is_durable) {
                 env.check(is_new, ONCE, what("is stored twice"));
@@ -420,7 +454,7 @@ impl Stream {
     fn begin_reading(&self, program: &Program, topic: TopicId, partition: u32, start: Start) -> usize {
         self.env.tell(|| format!("{program} reads {}/{partition} from {start:?}", self.kind.topic()));
         let first = match start {
-            Start::Earliest => Some(0),
+            Start::Earliest | Start::TimestampMs(0) => Some(0),
             Start::Offset(offset) => Some(offset),
             _ => None,
         };
@@ -441,15 +475,19 @@ impl Stream {
 
     async fn consume(self: Rc<Self>, program: Rc<Program>) {
         let env = &self.env;
+        let reads_idle = env.chance(200) && program.find(IDLE).await.is_some();
         let Some(topic) = program.find(self.kind.topic()).await else { return };
-        let start = env.pick(&[Start::Earliest, Start::Earliest, Start::Latest]);
-        let mut consumer = match program
-            .handles
-            .consumer(self.kind.topic())
-            .from(start)
-            .ahead_bytes(env.pick(&[1, 1 << 20]))
-            .open()
-        {
+        let start = env.pick(&[
+            Start::Earliest,
+            Start::Earliest,
+            Start::TimestampMs(0),
+            Start::Latest,
+            Start::Latest,
+        ]);
+        let builder =
+            program.handles.consumer(self.kind.topic()).from(start).ahead_bytes(env.pick(&[1, 1 << 20]));
+        let builder = if reads_idle { builder.topic(IDLE) } else { builder };
+        let mut consumer = match if env.chance(300) { builder.partitions(&[1, 0]) } else { builder }.open() {
             Ok(consumer) => consumer,
             Err(error) => return program.expect("a consumer", &error, &[]),
         };

@@ -1,0 +1,46 @@
+//! The records that simulated programs publish: good ones, those at the topic's limit, and those that it refuses.
+
+use highwater::Reason;
+use highwater::api::Record;
+
+use super::logs::{self, LABEL_BYTES, Label};
+use crate::cluster::apps::env::TaskEnv;
+
+/// What a batch needs beside the value of its only record, if that has 64 to 8,000 bytes.
+const OVERHEAD_BYTES: usize = 70;
+/// Every usual record fits this limit, also with a key, a header and a codec's frame.
+pub const LOWEST_LIMIT: usize = 300;
+/// The settings of a topic that refuses records. All keys differ, so its compaction removes nothing.
+pub const STRICT: [(&str, &str); 2] =
+    [("cleanup.policy", "compact"), ("message.timestamp.after.max.ms", "1000000000000")];
+
+pub struct Draft {
+    value: Vec<u8>,
+    has_key: bool,
+    timestamp_ms: Option<i64>,
+    /// Why the topic may refuse it. A large record can still fit when it is compressed.
+    pub flaw: Option<Reason>,
+}
+
+impl Draft {
+    /// The limit of a strict topic moves between `bytes_max` and [`LOWEST_LIMIT`].
+    pub fn draw(env: &TaskEnv, label: Label, bytes_max: usize, is_strict: bool) -> Self {
+        let (len, may_be_too_large) = match env.below(40) {
+            0 => (bytes_max - OVERHEAD_BYTES + 1, true),
+            1 => (bytes_max - OVERHEAD_BYTES, is_strict),
+            _ => (LABEL_BYTES + env.below(100) as usize, false),
+        };
+        let flaw = may_be_too_large.then_some(Reason::RecordTooLarge);
+        let good = Self { value: logs::value(label, len), has_key: is_strict, timestamp_ms: None, flaw };
+        if !is_strict || may_be_too_large || !env.chance(80) {
+            return good;
+        }
+        let timestamp_ms = env.pick(&[None, None, Some(-2), Some(i64::MAX)]);
+        Self { has_key: timestamp_ms.is_some(), timestamp_ms, flaw: Some(Reason::RecordRefused), ..good }
+    }
+
+    pub fn record(&self) -> Record<'_> {
+        let record = self.timestamp_ms.into_iter().fold(Record::new(&self.value), Record::timestamp_ms);
+        if self.has_key { record.key(&self.value[..LABEL_BYTES]).header("h", "v") } else { record }
+    }
+}
