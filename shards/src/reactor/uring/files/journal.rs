@@ -9,7 +9,7 @@
 //! is busy on that core, the worker has to wait. An io_uring fdatasync can run on any free core.
 //!
 //! A small write and its fdatasync are one operation of the ring where it offers that, so that the shard needs no turn
-//! between them. After a write that fails or is short, the flush is left out.
+//! between them. A short write goes on where it stopped, and gets a new flush.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -131,7 +131,7 @@ impl JournalWrite {
         self.sync && !self.flushing
     }
 
-    /// Notes that the ring has written the remaining bytes, and has gone on to the flush by itself.
+    /// Notes that the ring has gone on to the flush by itself, so that the next result ends the write.
     pub fn on_linked_write(&mut self) {
         assert!(self.precedes_flush(), "a write is flushed once");
         (self.done, self.flushing) = (self.len, true);
@@ -171,6 +171,8 @@ impl JournalWrite {
         }
         match checked(result) {
             Ok(0) => Some(Err(DiskError::Io(libc::EIO))),
+            // The same call would follow, without end.
+            Ok(..SECTOR) => Some(Err(DiskError::NoSpace)),
             Ok(n) => {
                 self.done += n;
                 if self.done >= self.len {
@@ -286,5 +288,12 @@ mod tests {
     fn parts_that_do_not_follow_each_other_are_a_bug() {
         let buffer = Bytes::from_owner(AlignedBuf::zeroed(2 * SECTOR));
         check_parts(&[buffer.slice(..SECTOR), buffer.slice(..SECTOR)], 0);
+    }
+
+    #[test]
+    fn a_write_that_gains_no_whole_sector_is_not_repeated_forever() {
+        let mut w = JournalWrite::new(OpNo(1), no_file(), 0, vec![Bytes::new()], 2 * SECTOR, true);
+        assert_eq!(w.on_result(5000), None);
+        assert_eq!(w.on_result(5000 - 4096), Some(Err(DiskError::NoSpace)));
     }
 }

@@ -144,7 +144,8 @@ impl PrepareJob {
     /// Handles the result of the current step. Returns the outcome
     /// of the preparation, or `None` if another step follows.
     pub fn on_result(&mut self, result: i32) -> Option<Result<(), DiskError>> {
-        if result < 0 && is_transient(-result) {
+        // A failed flush is never tried again.
+        if is_transient(-result) && !matches!(self.step, PrepareStep::Flush | PrepareStep::FlushDir) {
             return None;
         }
         match (self.step, checked(result)) {
@@ -162,6 +163,8 @@ impl PrepareJob {
                 self.step = PrepareStep::Zero { done: 0 }
             }
             (PrepareStep::Zero { .. }, Ok(0)) => self.step = PrepareStep::Unlink(DiskError::Io(libc::EIO)),
+            // The same call would follow, without end.
+            (PrepareStep::Zero { .. }, Ok(..SECTOR)) => self.step = PrepareStep::Unlink(DiskError::NoSpace),
             (PrepareStep::Zero { done }, Ok(n)) => {
                 let done = done + n as u64;
                 // Direct I/O can continue only at the start of a sector.
@@ -182,5 +185,25 @@ impl PrepareJob {
     /// Returns the number of the prepared file and its open descriptor.
     pub fn into_file(self) -> (FileNo, OwnedFd) {
         (self.file, self.fd.expect("a prepared file is open"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_not_prepared_after_a_step_has_failed() {
+        let interrupted = (-libc::EINTR, DiskError::Io(libc::EINTR));
+        for (step, (result, error)) in [
+            (PrepareStep::Open, (-libc::ENOSPC, DiskError::NoSpace)),
+            (PrepareStep::Zero { done: 0 }, (0, DiskError::Io(libc::EIO))),
+            (PrepareStep::Zero { done: 0 }, (1024, DiskError::NoSpace)),
+            (PrepareStep::Flush, interrupted),
+            (PrepareStep::FlushDir, interrupted),
+        ] {
+            let mut job = PrepareJob { step, ..PrepareJob::new(OpNo(1), FileNo(1), 2 * SECTOR as u64, None) };
+            assert_eq!(job.on_result(result).or_else(|| job.on_result(0)), Some(Err(error)), "{step:?}");
+        }
     }
 }

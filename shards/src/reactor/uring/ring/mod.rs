@@ -8,6 +8,7 @@
 
 mod epoll;
 mod file_threads;
+mod linked_writes;
 mod operation;
 mod standing_timers;
 mod syscalls;
@@ -73,7 +74,7 @@ pub(super) struct KernelFeatures {
     pub recv_multi: bool,
     /// Whether this ring can wake another ring with `IORING_OP_MSG_RING` (Linux 6.1).
     pub msg_ring: bool,
-    /// Whether a write can be linked to its flush, with one completion for both (Linux 5.17; used from 6.1 on).
+    /// Whether a write can be linked to its flush (used from Linux 6.1 on).
     pub write_and_flush: bool,
 }
 
@@ -164,7 +165,7 @@ impl Completion {
         self.more
     }
 
-    /// Whether a [`RingOp::WriteAndFlush`] has written all its bytes, so that this is the result of its flush.
+    /// Whether this is the result of the flush of a [`RingOp::WriteAndFlush`]. If it is a success, all bytes are written.
     pub fn is_flush(&self) -> bool {
         self.tag.kind == CompletionKind::Disk && self.tag == self.tag.of_flush()
     }

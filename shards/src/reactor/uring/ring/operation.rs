@@ -18,8 +18,8 @@ pub enum RingOp {
     File(FileCall, FileThreadPool),
     /// Like [`Self::File`], but io_uring makes no attempt on the shard's own thread.
     FileOnWorker(FileCall, FileThreadPool),
-    /// A write of the journal, and an fdatasync that begins only if all of it was written. It completes once: with the
-    /// write's result if that failed or was short, and else with the flush's, as [`super::Completion::is_flush`] tells.
+    /// A write of the journal, and then an fdatasync. It completes once: with the flush's result if the write was
+    /// whole or the flush has failed, and else with the write's, as [`super::Completion::is_flush`] tells.
     /// Needs `KernelFeatures::write_and_flush`.
     WriteAndFlush {
         fd: RawFd,

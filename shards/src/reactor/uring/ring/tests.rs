@@ -7,8 +7,10 @@ use std::ffi::CString;
 use std::io::Write as _;
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::process::{Command, Stdio};
 
 use rustix::fs::{CWD, Mode, OFlags};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::*;
 use crate::reactor::clock;
@@ -199,4 +201,46 @@ fn the_journal_and_sockets_go_on_while_all_other_file_calls_block() {
     // A failed test leaks the ring instead of waiting for its threads.
     drop(std::mem::ManuallyDrop::into_inner(ring));
     std::fs::remove_file(fifo).unwrap();
+}
+
+/// Linux keeps the link to the flush if such a write ends within its submission. That is rare with direct I/O, and usual
+/// for a buffered write on XFS. The limit applies to a whole process, so the test starts itself again.
+#[test]
+fn a_write_that_ends_at_the_limit_of_a_file_is_short() {
+    const IS_CHILD: &str = "HIGHWATER_TEST_ON_XFS";
+    static BYTES: [u8; 8192] = [1; 8192];
+    if std::env::var_os(IS_CHILD).is_none() {
+        let script = r#"dir=$(mktemp -d) || exit
+            trap 'umount -l "$dir" 2>/dev/null; rm -r "$dir"' EXIT
+            truncate -s 300M "$dir/image" && mkfs.xfs -q "$dir/image" && mount -o loop "$dir/image" "$dir" ||
+                echo "left out on XFS: a short write" >&2
+            TMPDIR=$dir "$0" a_write_that_ends_at_the_limit_of_a_file_is_short 2>&1"#;
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]).arg(std::env::current_exe().unwrap()).env(IS_CHILD, "1");
+        let said = String::from_utf8(shell.stderr(Stdio::inherit()).output().unwrap().stdout).unwrap();
+        return assert!(said.contains("ok. 1 passed"), "{said}");
+    }
+    let file = scratch_file("limit");
+    setrlimit(Resource::Fsize, Rlimit { current: Some(4096), maximum: Some(4096) }).unwrap();
+    for mut ring in rings().filter(|ring| ring.kernel.write_and_flush) {
+        for is_inline in [true, false].repeat(100) {
+            start_write_and_flush(&mut ring, file.as_raw_fd(), BYTES.as_ptr(), BYTES.len(), is_inline);
+            let came = completions(&mut ring, 1)[0];
+            assert_eq!((came.is_flush(), came.result), (false, 4096));
+        }
+    }
+}
+
+#[test]
+fn a_wait_goes_on_from_a_linked_write_to_its_flush() {
+    let file = scratch_file("wait");
+    for mut ring in rings().filter(|ring| ring.kernel.write_and_flush && ring.batches_sends()) {
+        for wait in [RingWait::Forever, RingWait::AtMost(Duration::from_secs(120))] {
+            start_write_and_flush(&mut ring, file.as_raw_fd(), b"x".as_ptr(), 1, false);
+            ring.enter(wait);
+            let mut came = VecDeque::new();
+            ring.reap(&mut came);
+            assert!(came.len() == 1 && came[0].is_flush(), "{came:?}");
+        }
+    }
 }

@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, RawFd};
 
 use io_uring::types::{BufRingEntry, Fd, FsyncFlags, SubmitArgs, Timespec};
@@ -12,6 +13,7 @@ use rustix::fs::OFlags;
 use rustix::thread::CpuSet;
 
 use super::file_threads::FileThreads;
+use super::linked_writes::LinkedWrites;
 use super::operation::{FILE_MODE, FOLDER_MODE, FileCall, LARGE_READ_BYTES, RingOp, SocketCall};
 use super::standing_timers::{StandingTimers, TIMERS_MAX, WaitTimer};
 use super::{
@@ -72,6 +74,7 @@ pub(super) struct Uring {
     last: Vec<Submission>,
     /// The place in the submission queue of each linked flush that the kernel has not taken yet.
     flush_places: Vec<usize>,
+    linked: LinkedWrites,
     /// Whether the next submission has a file call that does not go straight to a worker.
     pub has_inline_file_call: bool,
     file_calls_in_flight: usize,
@@ -118,6 +121,7 @@ impl Uring {
             backlog: VecDeque::new(),
             last: Vec::new(),
             flush_places: Vec::new(),
+            linked: LinkedWrites::default(),
             has_inline_file_call: false,
             file_calls_in_flight: 0,
             idle_flags,
@@ -163,8 +167,8 @@ impl Uring {
         match operation {
             RingOp::WriteAndFlush { fd, from, len, position, is_inline } => {
                 self.has_inline_file_call |= is_inline;
-                // A write that fails or is short completes, and the kernel drops its flush without a completion.
-                let mut flags = squeue::Flags::IO_LINK | squeue::Flags::SKIP_SUCCESS;
+                self.linked.push(tag, len);
+                let mut flags = squeue::Flags::IO_LINK;
                 flags.set(squeue::Flags::ASYNC, !is_inline);
                 let write = file_entry(FileCall::Write { fd, from, len, position }).flags(flags);
                 let flush = file_entry(FileCall::Fdatasync(fd)).flags(squeue::Flags::ASYNC);
@@ -221,13 +225,30 @@ impl Uring {
     }
 
     pub fn has_completions(&mut self) -> bool {
-        !self.uring.completion().is_empty() || self.kernel_has_work()
+        self.unflushed_writes().is_none() || self.kernel_has_work()
+    }
+
+    /// Returns the length of the completion queue if it holds only linked writes, which give the driver nothing to do.
+    fn unflushed_writes(&mut self) -> Option<u32> {
+        // Only dropping the queue would consume the entries.
+        let mut queue = ManuallyDrop::new(self.uring.completion());
+        let len = queue.len() as u32;
+        queue.all(|c| self.linked.awaits_flush(CompletionTag::from_bits(c.user_data()))).then_some(len)
     }
 
     pub fn enter(&mut self, wait: RingWait, counters: &mut RingCounters) {
         self.has_inline_file_call = false;
         self.threads.submit();
-        let wait = self.with_standing_timer(wait);
+        let mut wait = self.with_standing_timer(wait);
+        let deadline = if let RingWait::AtMost(time) = wait { Some(clock::now() + time) } else { None };
+        // The end of a linked write wakes this thread in any case, to begin the flush. It is not worth a turn.
+        while self.enter_once(wait, counters) {
+            wait = deadline.map_or(wait, |at| RingWait::AtMost(at.since(clock::now())));
+        }
+    }
+
+    /// Returns whether nothing but a linked write has ended the wait.
+    fn enter_once(&mut self, wait: RingWait, counters: &mut RingCounters) -> bool {
         self.fill();
         let queued = {
             let queue = self.uring.submission();
@@ -236,10 +257,12 @@ impl Uring {
             }
             queue.len()
         };
+        let unflushed = self.unflushed_writes();
+        let wanted = unflushed.unwrap_or(0) + 1;
         // Sends that went with a file call have completed already.
-        let ends_at_once = wait == RingWait::No || !self.uring.completion().is_empty();
+        let ends_at_once = wait == RingWait::No || unflushed.is_none();
         if ends_at_once && queued == 0 && !self.kernel_has_work() {
-            return;
+            return false;
         }
         let submitter = self.uring.submitter();
         let wait = if self.backlog.is_empty() { wait } else { RingWait::No };
@@ -248,13 +271,13 @@ impl Uring {
             RingWait::No => submitter.submit(),
             // SAFETY: the call has no argument in memory.
             RingWait::Forever => unsafe {
-                submitter.enter::<libc::sigset_t>(queued as u32, 1, flags.bits(), None)
+                submitter.enter::<libc::sigset_t>(queued as u32, wanted, flags.bits(), None)
             },
             RingWait::AtMost(time) => {
                 let time = Timespec::from(time);
                 let (args, flags) = (SubmitArgs::new().timespec(&time), flags | EnterFlags::EXT_ARG);
                 // SAFETY: `SubmitArgs` is what `EXT_ARG` announces, and lives until the call returns.
-                unsafe { submitter.enter(queued as u32, 1, flags.bits(), Some(&args)) }
+                unsafe { submitter.enter(queued as u32, wanted, flags.bits(), Some(&args)) }
             }
         };
         counters.enters += 1;
@@ -270,6 +293,7 @@ impl Uring {
                 _ => panic!("io_uring_enter failed, so this shard cannot continue: {e}"),
             }
         }
+        wait != RingWait::No && self.unflushed_writes().is_some_and(|count| count >= wanted)
     }
 
     /// Returns a wait without a limit if the completion of a timeout will end it in time.
@@ -303,9 +327,11 @@ impl Uring {
                 self.timers.on_completion(tag.slot as usize, c.result() == -libc::ETIME);
                 continue;
             }
-            self.file_calls_in_flight -= usize::from(tag.kind == CompletionKind::Disk);
             let (more, buffer) = (cqueue::more(c.flags()), cqueue::buffer_select(c.flags()));
-            into.push_back(Completion { tag, result: c.result(), more, buffer });
+            if let Some(c) = self.linked.on_completion(Completion { tag, result: c.result(), more, buffer }) {
+                self.file_calls_in_flight -= usize::from(tag.kind == CompletionKind::Disk);
+                into.push_back(c);
+            }
         }
         self.threads.reap(into);
     }
@@ -479,10 +505,7 @@ fn probe(uring: &IoUring) -> Result<KernelFeatures, StartError> {
         return Err(too_old());
     }
     let last = if Feature::NewRing.is_refused() { opcode::LinkAt::CODE } else { u8::MAX };
-    let mut kernel =
-        KernelFeatures::with(|code| code <= last && probe.is_supported(code)).ok_or_else(too_old)?;
-    kernel.write_and_flush &= uring.params().is_feature_skip_cqe_on_success();
-    Ok(kernel)
+    KernelFeatures::with(|code| code <= last && probe.is_supported(code)).ok_or_else(too_old)
 }
 
 impl KernelFeatures {
