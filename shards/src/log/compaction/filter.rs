@@ -182,7 +182,8 @@ impl RecordFilter {
                 BatchRetention::Unchanged
             };
         }
-        let Some(Ok(record)) = Records::new(header, &batch[HEADER_BYTES..]).next() else {
+        let (1, Some(Ok(record))) = (header.records, Records::new(header, &batch[HEADER_BYTES..]).next())
+        else {
             return BatchRetention::Unchanged;
         };
         let base_timestamp_ms = self.now_ms.saturating_add(self.tombstone_ms);
@@ -237,6 +238,7 @@ impl RecordFilter {
             };
             stays.push(stay);
         }
+        assert_eq!(stays.len(), header.records as usize, "a rule keeps or drops each record");
         let left =
             u32::try_from(stays.iter().filter(|&&stay| stay).count()).expect("at most the header's number");
         let new_horizon_ms = (horizon_ms.is_none() && tombstones > 0 && all_settled)
@@ -259,6 +261,8 @@ impl RecordFilter {
                 body.extend_from_slice(record.bytes);
             }
         }
+        let mut copied = Records::new(&BatchHeader { records: left, ..*header }, body);
+        assert!(copied.all(|record| record.is_ok()), "the new batch has as many records as were kept");
         if header.attributes.timestamp_type() == TimestampType::LogAppend {
             max_timestamp_ms = header.max_timestamp_ms;
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::super::disk::{DiskEvent, DiskOp, FileName, OpNo, SegmentName};
 use super::super::segment::SegmentMeta;
 use super::super::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
-use super::super::segment::scan::{FIRST_FRAME, Frame, FrameCheckLevel, ScanResult, Scanner};
+use super::super::segment::scan::{BadFrame, FIRST_FRAME, Frame, FrameCheckLevel, ScanResult, Scanner};
 use super::super::stored_epochs::StoredEpochs;
 use super::filter::{BatchRetention, FilterBuffers, RecordFilter, records};
 use super::keys::KeyMap;
@@ -49,6 +49,8 @@ pub struct Cleaning {
     /// Index ranges into `segments`. The segments of each range are merged into one new segment.
     groups: VecDeque<Range<usize>>,
     output: Option<SegmentWriter>,
+    /// The number of records in the new segments that are complete.
+    records_written: u64,
     /// The new segments that this job has created. They are removed if it fails.
     made: Vec<SegmentName>,
     todo: VecDeque<QueuedDiskOp>,
@@ -179,6 +181,7 @@ impl Cleaning {
             source: PassCursor::at(first.unwrap_or(0)),
             groups: VecDeque::new(),
             output: None,
+            records_written: 0,
             made: Vec::new(),
             todo: VecDeque::new(),
             in_flight: None,
@@ -412,7 +415,12 @@ impl Cleaning {
         let skip = usize::try_from(source.position - source.window_at).expect("within the window");
         let window = source.window.slice(skip..);
         let seed = Seed::of_segment(&name);
+        // In the new segment, offsets that are missing here would pass for compacted.
+        let (expected, is_gapless) = (source.end.max(segment.base), name.compactions() == 0);
         match Scanner::new(seed, FrameCheckLevel::All, &window, source.position, segment.bytes).scan() {
+            ScanResult::End if is_gapless && expected < segment.end => {
+                PassStep::Damaged(BadFrame::CutShort.into())
+            }
             ScanResult::End => PassStep::SegmentEnd,
             ScanResult::Incomplete { need } => {
                 source.need = source.need.max(need);
@@ -420,8 +428,11 @@ impl Cleaning {
             }
             ScanResult::Bad(bad) => PassStep::Damaged(bad.into()),
             ScanResult::Frame(frame) => {
-                if frame.base < source.end.max(segment.base) || frame.end() > segment.end {
+                if frame.base < expected || frame.end() > segment.end {
                     return PassStep::Damaged(SegmentDefect::Order);
+                }
+                if is_gapless && frame.base > expected {
+                    return PassStep::Damaged(BadFrame::Offset { expected, found: frame.base }.into());
                 }
                 if self.history.excludes(&window[frame.batch.clone()]) {
                     return PassStep::Damaged(SegmentDefect::Foreign);
@@ -446,12 +457,14 @@ impl Cleaning {
         if self.groups.front().is_some_and(|group| group.end == self.source.segment) {
             self.groups.pop_front();
             if let Some(output) = self.output.take() {
+                self.records_written += output.records();
                 let segment = output.close(&mut self.todo);
                 self.done.bytes_out += segment.bytes;
                 self.done.by.push(segment);
             }
         }
         if is_last {
+            assert_eq!(self.records_written, self.done.records_out, "each kept record is in a new segment");
             if !self.done.by.is_empty() {
                 self.todo.push_back(QueuedDiskOp::SyncFolder(self.partition));
             }
@@ -558,6 +571,7 @@ impl Cleaning {
         } else {
             (frame.header, batch)
         };
+        assert_eq!(header.records, records, "a batch has the records that the rules have kept");
         let is_set_now = frame.header.delete_horizon_ms().is_none();
         let pending_ms = header.delete_horizon_ms().filter(|&at_ms| is_set_now || at_ms > self.rule.now_ms);
         self.horizon = self.horizon.max(pending_ms.map(|at_ms| (is_set_now, at_ms)));

@@ -10,6 +10,7 @@ use super::super::segment::SegmentMeta;
 use super::super::segment::format::{Seed, SegmentHeader, put_frame_header};
 use super::super::segment::index::{IndexBuilder, IndexSeed, index_header};
 use super::super::segment::scan::FIRST_FRAME;
+use crate::batch::parse_header;
 use crate::ids::{Offset, PartitionId};
 
 /// A queued disk operation. It gets its operation number when it is issued.
@@ -64,6 +65,7 @@ pub(in crate::log) struct SegmentWriter {
     /// Position in the file up to which the segment is written.
     written: u64,
     end: Offset,
+    records: u64,
     builder: IndexBuilder,
     index_seed: IndexSeed,
     /// Content of the index file so far.
@@ -82,6 +84,7 @@ impl SegmentWriter {
             buffer: BytesMut::new(),
             written: FIRST_FRAME,
             end: name.base,
+            records: 0,
             builder: IndexBuilder::new(),
             index_seed: IndexSeed::of(&name),
             index: BytesMut::from(&index_header(&name)[..]),
@@ -92,6 +95,10 @@ impl SegmentWriter {
         self.buffer.len()
     }
 
+    pub fn records(&self) -> u64 {
+        self.records
+    }
+
     pub fn position(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
@@ -99,6 +106,14 @@ impl SegmentWriter {
     /// Adds the next batch, which covers the offsets `base..end`.
     pub fn add(&mut self, batch: &[u8], base: Offset, end: Offset, max_timestamp_ms: i64) {
         assert!(base >= self.end, "batches come in order");
+        let header = parse_header(batch).expect("the batch was checked");
+        assert_eq!(header.len as usize, batch.len(), "a batch is copied whole");
+        assert_eq!(
+            (header.base(), base.plus(header.offsets())),
+            (Some(base), end),
+            "a batch keeps its offsets"
+        );
+        self.records += u64::from(header.records);
         if let Some(entry) = self.builder.add(base, self.position(), max_timestamp_ms) {
             entry.put(&mut self.index, self.index_seed);
         }

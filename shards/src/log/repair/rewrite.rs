@@ -118,6 +118,8 @@ impl SegmentRewrite {
                     self.gap = self.written..self.range.end;
                 }
                 SegmentWalkStep::End => {
+                    let is_complete = self.written.max(self.log_start) >= self.range.end;
+                    assert!(is_complete || is_full, "a new segment reaches the end of what it replaces");
                     self.outcome = Some(self.output.take().map(|output| output.close(&mut self.todo)));
                     self.todo.push_back(QueuedDiskOp::SyncFolder(self.name.partition));
                 }
@@ -126,6 +128,9 @@ impl SegmentRewrite {
     }
 
     fn add(&mut self, batch: &[u8], offsets: Range<Offset>) {
+        let is_compacted = self.walk.as_ref().is_some_and(|walk| walk.name.compactions() > 0);
+        let adjoins = offsets.start <= self.written.max(self.log_start);
+        assert!(adjoins || is_compacted, "a rewrite leaves out only offsets that were deleted or compacted");
         let header = batch::parse_header(batch).expect("the batch was checked");
         let output =
             self.output.get_or_insert_with(|| SegmentWriter::new(self.name, self.begun_ms, &mut self.todo));

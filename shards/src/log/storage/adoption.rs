@@ -326,7 +326,7 @@ impl Adoptions {
         let generation = adopted::generation(journal.journal_id(), journal.incarnation(), file);
         let name = SegmentName { partition: log.partition, base: log.tail[log.tail_moved].base, generation };
         let mut layout = LayoutBuilder::new(SegmentHeader { name, begun_ms }, core.config.reader.read_bytes);
-        let mut upto = log.moved.lsn;
+        let (mut upto, mut end) = (log.moved.lsn, name.base);
         for batch in unmoved_in(log, filled) {
             let chunk = filled.place(batch.lsn.chunk);
             layout.push(
@@ -336,13 +336,14 @@ impl Adoptions {
                 batch.bytes.len(),
                 batch.timestamp_ms,
             );
-            upto = batch.lsn;
+            (upto, end) = (batch.lsn, batch.next);
         }
         let layout = layout.finish();
         assert!(log.notes.front().is_none_or(|note| note.lsn > upto), "notes in the file were applied");
         journal.mark_adopted(file);
         log.grown = Some(core.now);
         let (segment, closed) = (layout.segment(), close_index(log));
+        assert_eq!(segment.end, end, "the segment has each offset that counts as moved");
         let (index, in_flight) = (GrowingIndex::default(), 2 + usize::from(closed.is_some()));
         let work =
             SegmentMove { upto, end: segment.end, segment, is_new: true, index, in_flight, failed: None };

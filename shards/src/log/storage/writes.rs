@@ -150,6 +150,8 @@ pub(super) fn prepare_move(log: &PartitionLog, limits: MoveLimits) -> Option<(Se
         indexes.extend(close_index(log));
     }
     let data = FilePut { file: FileName::Segment(name), position, parts: gather.finish() };
+    let put_bytes: u64 = data.parts.iter().map(|part| part.len() as u64).sum();
+    assert_eq!(position + put_bytes, segment.bytes, "each batch that counts as moved is written");
     let in_flight = 1 + indexes.len();
     let end = segment.end;
     let work = SegmentMove { upto, end, segment, is_new, index, in_flight, failed: None };

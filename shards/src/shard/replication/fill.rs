@@ -54,7 +54,7 @@ pub(super) fn without_gaps(
         let (mut kept, mut at) = (0, 0);
         while at < part.len() {
             let header = batch::parse_header(&part[at..]).ok()?;
-            let base = header.base()?;
+            let base = header.base().filter(|_| header.len as usize <= part.len() - at)?;
             if base > next {
                 if at > kept {
                     parts.push(part.slice(kept..at));
@@ -165,5 +165,11 @@ mod tests {
         assert_eq!(next, Offset(14));
         assert!(parts.iter().zip(&batches).all(|(part, batch)| part.as_ptr() == batch.as_ptr()));
         assert!(without_gaps(&partition, Offset(0), vec![Bytes::from_static(b"damage")]).is_none());
+    }
+
+    #[test]
+    fn a_batch_that_is_cut_short_does_not_count_as_sent() {
+        let (partition, whole) = (Partition::new(PartitionId::default(), NodeId(1)), stored(10, 1));
+        assert_eq!(without_gaps(&partition, Offset(10), vec![whole.slice(..whole.len() - 1)]), None);
     }
 }

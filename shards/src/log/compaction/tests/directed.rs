@@ -245,3 +245,19 @@ fn last_generation_is_not_compacted_again() {
     job.segments[0].generation = GENERATION_MAX;
     assert_eq!(run(job, &mut log.disk, InjectedJobFault::None), (Some(Outcome::Nothing), 0));
 }
+
+#[test]
+fn offsets_that_a_segment_lacks_do_not_pass_for_compacted() {
+    for lost in 0..3 {
+        let batches = ["a", "b", "c"].map(|key| batch(Compression::None, 10, &[(key, Some("1"))]));
+        let mut log = Log::default();
+        log.add_segment(&batches);
+        let file = log.disk.files.values_mut().next().unwrap();
+        let frame_bytes = (file.len() - SEGMENT_HEADER_BYTES) / 3;
+        let at = SEGMENT_HEADER_BYTES + lost * frame_bytes;
+        file.drain(at..at + frame_bytes);
+        log.segments[0].bytes = file.len() as u64;
+        let (outcome, _) = run(log.job(100), &mut log.disk, InjectedJobFault::None);
+        assert!(matches!(outcome, Some(Outcome::Failed(Failure::Damaged { .. }))), "{lost}: {outcome:?}");
+    }
+}
