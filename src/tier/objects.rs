@@ -42,7 +42,7 @@ pub(crate) fn inventories(all: Vec<Listed>) -> BTreeMap<Folder, FolderInventory>
 /// Whether the span's object exists, and is long enough for it.
 pub(crate) fn is_listed(inventory: &FolderInventory, Span { extent, .. }: &Span) -> bool {
     let original = inventory.get(&extent.object).and_then(|entry| entry.original.as_ref());
-    original.is_some_and(|listed| listed.bytes >= extent.at + u64::from(extent.len))
+    original.is_some_and(|listed| listed.bytes >= extent.at.saturating_add(extent.len.into()))
 }
 
 /// Turns the loss of an object into `None`, and passes other faults on.

@@ -222,6 +222,10 @@ impl<W: World> Tier<W> {
                 (size, end) = (size + batch.len(), offsets.end);
             }
             self.cache.borrow_mut().finish(name, *extent, self.world.now());
+            // The reader would pass over the batches that could not be parsed.
+            if end != index.chunks[first + at].end {
+                return Err(Fault::Damaged(name.to_string()));
+            }
         }
         if size < COPIED_BYTES_MAX {
             taken.iter_mut().for_each(|batch| *batch = Bytes::copy_from_slice(batch));

@@ -3,8 +3,9 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use bytes::Bytes;
 use highwater_metadata::tiers::Span;
-use highwater_shards::batch::{FILLER_OFFSETS_MAX, filler};
+use highwater_shards::batch::{FILLER_OFFSETS_MAX, check_crc, filler};
 use highwater_shards::ids::{NodeId, Offset, PartitionId};
 
 use crate::cache::{RUN_BYTES_MAX, run_of};
@@ -19,6 +20,21 @@ pub(crate) type OffsetRanges = Vec<Range<Offset>>;
 fn without(ranges: OffsetRanges, sound: &Range<Offset>) -> OffsetRanges {
     let rests = |of: Range<Offset>| [of.start..of.end.min(sound.start), of.start.max(sound.end)..of.end];
     ranges.into_iter().flat_map(rests).filter(|rest| !rest.is_empty()).collect()
+}
+
+/// Returns the batches of a replica that end within `wanted`, or `None` if any is damaged or out of order.
+fn checked_batches(records: &[Bytes], wanted: Range<Offset>) -> Option<Vec<Bytes>> {
+    let (mut within, mut end, mut checked_bytes) = (Vec::new(), Offset::ZERO, 0);
+    for bytes in records {
+        for (_, offsets, batch) in batches(bytes) {
+            if offsets.start < end || !check_crc(batch) {
+                return None;
+            }
+            (end, checked_bytes) = (offsets.end, checked_bytes + batch.len());
+            within.extend((wanted.start < end && end <= wanted.end).then(|| bytes.slice_ref(batch)));
+        }
+    }
+    (checked_bytes == records.iter().map(Bytes::len).sum::<usize>()).then_some(within)
 }
 
 /// Says in words what has happened to a span's object.
@@ -117,12 +133,8 @@ impl<W: World> Tier<W> {
             let Some(out) = self.world.fetch(node, partition, next, 1 << 20).await? else {
                 return Ok(hole.end);
             };
-            let mut within = Vec::new();
-            for bytes in &out.records {
-                let wanted =
-                    batches(bytes).filter(|(_, offsets, _)| next < offsets.end && offsets.end <= hole.end);
-                within.extend(wanted.map(|(_, _, batch)| bytes.slice_ref(batch)));
-            }
+            let within = checked_batches(&out.records, next..hole.end)
+                .ok_or_else(|| Fault::Other(format!("it has sent damaged batches from offset {next}")))?;
             let Some(end) = writer.add(&within, &out.aborted) else { return Ok(hole.end) };
             next = end;
         }
@@ -137,6 +149,7 @@ impl<W: World> Tier<W> {
             writer.add(&[filler(Offset(base), (hole.end.0 - base).min(FILLER_OFFSETS_MAX), epoch)], &[]);
         }
         writer.close((place.index, epoch), hole.start, aged_ms);
+        assert_eq!(writer.parts[0].span.end, hole.end, "the fillers give up the hole and no more");
         self.put_patch(place, writer).await
     }
 

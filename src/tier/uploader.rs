@@ -269,13 +269,16 @@ impl<W: World> Tier<W> {
             else {
                 break;
             };
+            let size = writer.size() + out.records.iter().map(|batch| batch.len() as u64).sum::<u64>();
             let Some(end) = writer.add(&out.records, &out.aborted) else { break };
+            assert_eq!(writer.size(), size, "each batch that the shard has read and checked is uploaded");
             cursor.next = end;
         }
         let is_read = cursor.next >= of.below || writer.size() >= self.settings.object_bytes;
         let parts = writer.parts.len();
         writer.close((of.partition.index, of.leads.unwrap_or_default()), cursor.base, self.world.wall_ms());
         if writer.parts.len() > parts {
+            assert_eq!(writer.parts[parts].span.end, cursor.next, "the next span adjoins this one");
             cursor.base = cursor.next;
         }
         is_read

@@ -116,6 +116,8 @@ pub struct Cluster {
     pub has_faults: bool,
     pub has_transactions: bool,
     pub is_bucket_away: bool,
+    /// Changes the batches that a replica sends for a repair.
+    pub spoils_fetches: Option<fn(&mut Vec<Bytes>)>,
     /// The bucket takes no object with this in its name.
     pub refuses: Option<&'static str>,
     /// How long the link takes for an object with records. A slow link is worth one upload at a time.

@@ -12,7 +12,7 @@ use super::bucket::Bucket;
 use super::cluster::{Cluster, NODES};
 use super::driver::{Driver, SECOND, read};
 use super::loaded;
-use crate::format::{ObjectFooter, TOPICS, checksum};
+use crate::format::{ObjectFooter, TOPICS, checksum, object_name};
 use crate::{Consent, Findings, Scope};
 
 pub const ANYHOW: Consent = Consent { force: true, accept_loss: true, read_only: false };
@@ -281,4 +281,27 @@ fn the_failed_downloads_of_lost_objects_keep_no_other_waiting() {
         assert_eq!(tier.load(&"sound".into(), &extents).await.ok(), Some(whole));
         assert!(sim.executor.now.get().since(began) < SECOND / 10);
     });
+}
+
+#[test]
+fn damaged_batches_of_a_replica_repair_nothing() {
+    let spoilers: [fn(&mut Vec<Bytes>); 3] = [
+        |all| all[0] = [&all[0][..all[0].len() - 1], b"x"].concat().into(),
+        |all| all[0].truncate(10),
+        |all| all.insert(0, all[0].clone()),
+    ];
+    let (mut driver, partitions) = filled(true);
+    let folder = driver.sim.cluster().image.history(partitions[0]).unwrap().0;
+    let history = driver.history(partitions[0]);
+    let name = object_name(folder, history.spans.last().unwrap().extent.object);
+    driver.sim.cluster().bucket.objects.remove(&name).unwrap();
+    for spoil in spoilers {
+        driver.sim.cluster().spoils_fetches = Some(spoil);
+        let findings = driver.verify(true);
+        assert!(findings.repaired.is_empty());
+        assert!(findings.holes[0].cause.contains("damaged batches"));
+    }
+    driver.sim.cluster().spoils_fetches = None;
+    assert!(driver.verify(false).holes.is_empty());
+    assert_eq!(driver.replay(partitions[0]), (vec![], vec![]));
 }

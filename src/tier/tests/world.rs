@@ -194,7 +194,11 @@ impl World for FaultyWorld {
         let read = move |cluster: &mut Cluster| {
             let is_in_sync = cluster.image.partition(partition)?.isr.contains(&node);
             let log = cluster.nodes[&node].logs.get(&partition).filter(|_| is_in_sync)?;
-            (log.start..log.committed).contains(&from).then(|| log.read(from, true))
+            let mut out = (log.start..log.committed).contains(&from).then(|| log.read(from, true))?;
+            if let Some(spoil) = cluster.spoils_fetches {
+                spoil(&mut out.records);
+            }
+            Some(out)
         };
         self.attempt(|cluster| cluster.nodes[&node].is_down || cluster.nodes[&node].is_cut_off, read).await
     }
