@@ -7,6 +7,9 @@
 )]
 #![expect(clippy::unwrap_used, reason = "a test: a failed call is a failed test")]
 
+// Tests start in the order of their names, and this module has the longest.
+#[path = "../released/mod.rs"]
+mod as_released;
 mod bad_input;
 mod batches;
 mod bucket;
@@ -22,8 +25,6 @@ mod manual;
 mod partitions;
 mod programs;
 mod queues;
-#[path = "../released/mod.rs"]
-mod released;
 mod replication;
 mod restart;
 
