@@ -100,3 +100,41 @@ fn a_follower_that_has_truncated_committed_records_is_suspect_also_after_a_crash
     world.start_fenced(B);
     assert_eq!(world.replica(B, 0).trust, ReplicaTrust::Suspect);
 }
+
+#[test]
+fn a_damaged_record_keeps_no_other_from_being_set_aside() {
+    let mut world = World::new(RecordLocation::Segments, 6);
+    world.crash(&[A]);
+    world.write_numbered(6..35);
+    world.stop(&[C, B]);
+    world.damage_segment(B, &numbered(14), InjectedDamage::Record);
+    world.start_up(&[A]);
+    world.lead(A);
+    world.accept_loss();
+    assert_eq!(world.produce(Acks::Leader, keyed("other")), Ok(6));
+    world.start_up(&[B]);
+    world.pass(WAIT);
+    assert_eq!(world.ends(B, 0), (0, 7, 7));
+    let aside = world.files(B).iter().filter(|(file, _)| file.to_string().contains(".set-aside/"));
+    let aside: Vec<u8> = aside.flat_map(|(_, bytes)| bytes.clone()).collect();
+    assert_eq!(Vec::from_iter((6..35).filter(|&number| find(&aside, &numbered(number)).is_none())), [14]);
+}
+
+#[test]
+fn a_follower_that_is_refilling_gives_up_further_records_only_once_its_disk_says_so() {
+    let mut world = with_a_leader_that_has_gone_on(|world| world.state.config.isr_min = 1);
+    world.cut_off(B);
+    world.start_up(&[B]);
+    let core = &mut world.rig(B).shard.replicas.core;
+    let slot = core.slot(partition(0)).unwrap();
+    core.partitions[slot].trust = ReplicaTrust::Refilling;
+    world.cut_off.clear();
+    assert!(
+        world.pass_until(WAIT, |cluster| matches!(
+            cluster.replica(B, 0).trust,
+            ReplicaTrust::Relinquishing(_)
+        ))
+    );
+    assert_eq!(world.stats(B).truncations, 0);
+    assert!(world.pass_until(WAIT, |cluster| cluster.stats(B).truncations > 0));
+}

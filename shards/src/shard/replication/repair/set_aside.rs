@@ -97,7 +97,10 @@ impl Repairs {
             Err(ReadFault::Hole { to: resumes, .. }) => {
                 supply_empty_batches(replicas, slot, from..resumes.min(to))
             }
-            _ => supply_empty_batches(replicas, slot, from..to),
+            // Compaction has left no batch in the range.
+            Ok(_) => supply_empty_batches(replicas, slot, from..to),
+            // The later records may be sound. The next attempt finds a hole where the segment is damaged.
+            Err(_) => replicas.core.storage.cancel_rewrite(),
         }
     }
 
