@@ -9,12 +9,14 @@ use crate::time::Instant;
 pub struct JournalFlushes {
     /// The flushes in progress, each with the time at which it began.
     began: Map<OpNo, Instant>,
+    /// When a flush began whose write has found no space. It goes on under another number, until a flush ends.
+    unwritten_since: Option<Instant>,
 }
 
 impl JournalFlushes {
     /// Returns when the oldest flush in progress began.
     pub fn oldest(&self) -> Option<Instant> {
-        self.began.values().min().copied()
+        self.began.values().copied().chain(self.unwritten_since).min()
     }
 
     pub(super) fn on_issued(&mut self, now: Instant, op: &DiskOp) {
@@ -24,10 +26,13 @@ impl JournalFlushes {
     }
 
     pub(super) fn on_completed(&mut self, core: &mut ReplicaCore, event: &DiskEvent) {
-        if let DiskEvent::Written { op, .. } | DiskEvent::Synced { op, .. } = event
-            && let Some(since) = self.began.remove(op)
-            && let Some(histogram) = &mut core.stats.flush_latency
-        {
+        let Some(since) = self.began.remove(&event.op()) else { return };
+        if matches!(event, DiskEvent::Unwritten { .. }) {
+            self.unwritten_since.get_or_insert(since);
+            return;
+        }
+        self.unwritten_since = None;
+        if let Some(histogram) = &mut core.stats.flush_latency {
             histogram.saturating_record(u64::try_from((core.now - since).as_nanos()).unwrap_or(u64::MAX));
         }
     }

@@ -8,6 +8,7 @@ mod damage;
 mod drains;
 mod elections;
 mod floor;
+mod full_journal;
 mod handoffs;
 mod histories;
 mod in_sync;
@@ -119,6 +120,8 @@ struct Rig {
     /// If set, the syncs of segments that a compaction or a repair writes wait here until `release_rewrites` is called.
     held_rewrites: Option<Vec<DiskOp>>,
     free_bytes: u64,
+    /// Whether writes of the journal find no space.
+    is_journal_full: bool,
     answers: Vec<(u64, Answer)>,
     outputs: Vec<Output<Echo>>,
     tokens: u64,
@@ -172,6 +175,7 @@ impl Rig {
             slow: VecDeque::new(),
             held_rewrites: None,
             free_bytes: u64::MAX,
+            is_journal_full: false,
             answers: vec![],
             outputs: vec![],
             tokens: 0,
@@ -213,6 +217,7 @@ impl Rig {
     fn do_disk(&mut self, op: DiskOp) -> DiskEvent {
         match op {
             DiskOp::MeasureSpace { op } => DiskEvent::SpaceMeasured { op, result: Ok(self.free_bytes) },
+            DiskOp::Write { op, parts, .. } if self.is_journal_full => DiskEvent::Unwritten { op, parts },
             op => do_disk(&mut self.files, op),
         }
     }

@@ -4,11 +4,12 @@ use super::cluster::*;
 use super::damage::*;
 use super::world::*;
 use super::*;
+use crate::quorum::Quorum;
 use crate::repair::{PeerCapabilities, ShardCommand};
 
 const MOMENT: Duration = Duration::from_millis(50);
 
-fn by_quorum(records: u64) -> World {
+pub(super) fn by_quorum(records: u64) -> World {
     let mut world = World::new(RecordLocation::Journal, 0);
     world.by_quorum = true;
     world.publish();
@@ -17,7 +18,7 @@ fn by_quorum(records: u64) -> World {
 }
 
 /// Returns a cluster in which only A and C have the last three of five committed records, and B is first in line.
-fn with_b_behind() -> World {
+pub(super) fn with_b_behind() -> World {
     let mut world = by_quorum(2);
     world.held.insert((A, B));
     world.write_numbered(2..5);
@@ -150,4 +151,49 @@ fn a_record_of_an_old_epoch_that_a_later_leader_committed_outranks_one_of_an_epo
         world.pass(3 * SECOND);
         assert_eq!(world.consume().unwrap(), world.written, "{durability:?}");
     }
+}
+
+#[test]
+fn an_unclean_election_goes_on_without_enough_answers_only_after_its_wait() {
+    let mut world = with_b_behind();
+    world.crash(&[C, A]);
+    let quorum = Quorum { allows_loss: true, ..Quorum::new(Some(2), 2, world.elr.clone()) };
+    world.direct(B, ShardCommand::Quorums(vec![(partition(0), quorum)]));
+    world.by_quorum = false;
+    world.publish();
+    world.pass(WAIT / 2);
+    assert!(!leads(&world, B));
+    world.pass(WAIT);
+    assert!(leads(&world, B));
+}
+
+#[test]
+fn a_successor_drops_a_log_that_shares_no_epoch_with_the_better_one() {
+    let mut world = by_quorum(0);
+    world.lead(B);
+    world.pass(SECOND);
+    world.cut_off(B);
+    world.produce(Acks::Leader, keyed("replaced")).unwrap();
+    world.lead(A);
+    world.pass(SECOND);
+    world.write_numbered(0..3);
+    world.crash(&[A]);
+    world.cut_off.clear();
+    world.pass(3 * SECOND);
+    assert_eq!(world.leader(), B);
+    assert_eq!(world.consume().unwrap(), world.written);
+}
+
+#[test]
+fn a_successor_whose_source_falls_silent_waits_for_another() {
+    let mut world = with_b_behind();
+    let peers = ALL.map(|node| PeerCapabilities { may_lead: node != C, ..PeerCapabilities::new(node) });
+    world.direct(B, ShardCommand::Peers(peers.into()));
+    world.crash(&[A]);
+    world.held = [(B, C)].into();
+    world.pass(2 * SECOND);
+    assert!(!leads(&world, B));
+    world.start_up(&[A]);
+    world.pass(2 * WAIT);
+    assert_eq!(world.consume().unwrap(), world.written);
 }

@@ -1,0 +1,72 @@
+//! Tests of replicas whose journal refuses a truncation, a new log start or the mark of an epoch.
+
+use super::cluster::*;
+use super::quorum::{by_quorum, with_b_behind};
+use super::world::*;
+use super::*;
+
+/// Has a write that changes nothing find no space, so that the journal refuses all others.
+fn fill_journal(world: &mut World, node: NodeId) {
+    let rig = world.rig(node);
+    rig.is_journal_full = true;
+    let storage = &mut rig.shard.replicas.core.storage;
+    let slot = storage.slot(partition(0)).unwrap();
+    storage.mark_joined(rig.now, slot, LeaderEpoch(0)).unwrap();
+    rig.handle(Input::Timeout);
+    rig.run_disk();
+}
+
+#[test]
+fn a_quorum_commits_no_older_record_until_its_journals_have_joined_the_epoch() {
+    for full in [&[A][..], &[B, C]] {
+        let mut world = by_quorum(1);
+        world.held = [(B, A), (C, A)].into();
+        world.produce(Acks::Leader, keyed("older")).unwrap();
+        world.pass(SECOND / 10);
+        full.iter().for_each(|&node| fill_journal(&mut world, node));
+        world.lead(A);
+        world.held.clear();
+        world.pass(SECOND / 2);
+        assert!(world.replica(A, 0).is_leader());
+        assert_eq!(world.ends(A, 0), (0, 1, 2), "{full:?}");
+        full.iter().for_each(|&node| world.rig(node).is_journal_full = false);
+        world.pass(3 * SECOND);
+        assert_eq!(world.ends(A, 0), (0, 2, 2), "{full:?}");
+    }
+}
+
+#[test]
+fn a_log_that_diverges_stays_as_it_is_and_out_of_sync_until_its_journal_has_room() {
+    for start in [0, 3, 5] {
+        let mut world = World::new(RecordLocation::Journal, 2);
+        world.cut_off(A);
+        world.produce(Acks::Leader, keyed("replaced")).unwrap();
+        world.state.isr = vec![B, C];
+        world.lead(B);
+        world.pass(SECOND);
+        world.write_numbered(2..6);
+        world.delete_before(start);
+        world.written.drain(..start as usize);
+        fill_journal(&mut world, A);
+        world.cut_off.clear();
+        world.pass(3 * SECOND);
+        assert_eq!((world.ends(A, 0), &world.state.isr[..]), ((0, 2, 3), &[B, C][..]), "{start}");
+        world.rig(A).is_journal_full = false;
+        world.pass(WAIT);
+        world.assert_whole();
+    }
+}
+
+#[test]
+fn a_successor_that_cannot_store_the_records_that_it_lacks_passes_the_lead_on() {
+    let mut world = with_b_behind();
+    fill_journal(&mut world, B);
+    world.crash(&[A]);
+    world.held.clear();
+    world.pass(SECOND / 4);
+    assert_eq!(world.leader(), C);
+    world.rig(B).is_journal_full = false;
+    world.pass(WAIT);
+    world.start_up(&[A]);
+    world.assert_whole();
+}
