@@ -28,7 +28,7 @@ pub(super) struct Wire {
     pub dialer: At,
     pub acceptor: At,
     /// Frames in flight, as `[to the dialer, to the acceptor]`.
-    queues: [VecDeque<Bytes>; 2],
+    pub queues: [VecDeque<Bytes>; 2],
     pub open: [bool; 2],
 }
 

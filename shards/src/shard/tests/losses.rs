@@ -98,3 +98,19 @@ fn if_all_replicas_may_have_lost_their_end_an_operator_lets_the_longest_log_lead
     world.written.truncate(8);
     world.assert_whole();
 }
+
+#[test]
+fn deleted_records_are_no_loss_to_a_sole_replica_that_has_forgotten_its_log_start() {
+    let mut world = World::of(RecordLocation::Segments, 25, &[A], |_| {});
+    world.delete_before(20);
+    // The journal gives up the file that has the deletion.
+    for first in [25, 45, 65] {
+        world.write_numbered(first..first + 20);
+        world.verify(&[A]);
+    }
+    world.stop(&[A]);
+    world.files(A).remove(&FileName::Checkpoint);
+    world.start_up(&[A]);
+    world.written.drain(..20);
+    world.assert_whole();
+}

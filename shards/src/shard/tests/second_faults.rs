@@ -403,3 +403,26 @@ fn a_log_that_becomes_whole_while_it_subscribes_enters_the_isr() {
     world.pass(2 * SECOND);
     assert!(world.state.isr.contains(&B));
 }
+
+#[test]
+fn the_longest_log_learns_in_its_election_that_its_hole_may_have_held_removed_tombstones() {
+    let mut world = World::new(RecordLocation::Compacted, 0);
+    world.uncompacted.insert(A);
+    world.publish();
+    ["k=deleted"].into_iter().chain(["z=0"; 5]).for_each(|text| world.write(text));
+    let batch = BatchBuilder::new().record(1000, Some(b"k"), None);
+    world.produce(Acks::All, batch.record(1000, Some(b"m"), Some(b"m=beside")).build()).unwrap();
+    for _ in 0..4 {
+        world.churn();
+        world.verify(&ALL);
+    }
+    world.crash(&[C, B]);
+    world.produce(Acks::Leader, keyed("z=0")).unwrap();
+    world.stop(&[A]);
+    world.files(A).remove(&FileName::Checkpoint);
+    world.damage_segment(A, "m=beside", InjectedDamage::Record);
+    world.start_up(&ALL);
+    assert!(world.pass_until(WAIT, |cluster| cluster.replica(A, 0).repairability.is_beyond_repair));
+    world.pass(WAIT);
+    world.assert_table(&["m=beside"]);
+}

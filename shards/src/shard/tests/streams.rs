@@ -281,3 +281,58 @@ fn a_partition_that_is_taken_away_is_neither_followed_nor_led() {
     let stats = cluster.stats(A);
     assert_eq!((stats.leading, stats.following), (0, 0));
 }
+
+#[test]
+fn a_batch_that_is_damaged_on_its_way_is_fetched_again() {
+    let mut cluster = led_by_a();
+    cluster.held.insert((A, B));
+    let token = cluster.append(A, 0, "sound");
+    let conn = between(&cluster, on(B), on(A))[0];
+    let frame = &mut cluster.wires.get_mut(&conn).unwrap().queues[0][0];
+    let mut damaged = frame.to_vec();
+    damaged[super::damage::find(frame, "sound").unwrap()] ^= 1;
+    *frame = damaged.into();
+    cluster.held.clear();
+    cluster.run();
+    assert_eq!((cluster.base(A, token), cluster.ends(B, 0).2), (None, 0));
+    cluster.assert_same(0, 1);
+}
+
+#[test]
+fn an_acknowledgement_of_records_that_were_not_sent_commits_nothing() {
+    let mut cluster = led_by_a();
+    cluster.held.insert((B, A));
+    let token = cluster.append(A, 0, "a");
+    let conn = between(&cluster, on(B), on(A))[0];
+    let mut encoder = Encoder::default();
+    for frame in &cluster.wires[&conn].queues[1] {
+        for message in Messages::<FromFollower>::new(frame) {
+            if let Ok(FromFollower::Ack(mut ack)) = message {
+                (ack.log_end, ack.flushed_end) = (Offset(2), Offset(2));
+                encoder.from_follower(FromFollower::Ack(ack));
+            }
+        }
+    }
+    let frame = Bytes::from(encoder.take().unwrap().concat()).slice(4..);
+    cluster.rig(A).handle(Input::Peer(PeerInput::Frame { conn, frame }));
+    cluster.run();
+    assert_eq!((cluster.base(A, token), cluster.wires.contains_key(&conn)), (None, false));
+    cluster.held.clear();
+    cluster.assert_same(0, 1);
+}
+
+#[test]
+fn a_record_under_way_is_flushed_at_once_when_its_topic_begins_to_ask_for_that() {
+    let mut cluster = Cluster::new();
+    cluster.assign(0, A, 1, &[A, B, C], replicated());
+    cluster.held.insert((A, B));
+    let token = cluster.append(A, 0, "a");
+    cluster.slow_disks.insert(A);
+    cluster.assign(0, A, 1, &[A, B, C], quorum(2));
+    cluster.held.clear();
+    cluster.run();
+    assert_eq!(cluster.base(A, token), None);
+    cluster.slow_disks.clear();
+    cluster.run();
+    assert_eq!(cluster.base(A, token), Some(0));
+}

@@ -398,3 +398,23 @@ fn journal_without_a_durable_chunk_resumes_where_its_incarnation_began() {
     assert_eq!(rig.journal.end(), None);
     rig.stop_clean();
 }
+
+#[test]
+fn file_that_has_another_name_is_removed_and_not_written_again() {
+    let mut rig = recycled();
+    (0..14).for_each(|_| _ = rig.sync(5000));
+    rig.poll();
+    while !rig.doing().contains("recycle") {
+        rig.complete(0);
+        rig.poll();
+    }
+    let index = rig.index_of("recycle");
+    let DiskOp::Recycle { from, .. } = rig.disk.in_flight[index].0 else { unreachable!() };
+    let event = rig.disk.fail(index, DiskError::NotReusable);
+    rig.give(event);
+    rig.poll();
+    let removal = &rig.disk.in_flight[rig.index_of("remove")].0;
+    assert!(matches!(removal, DiskOp::Remove { file, .. } if *file == name(from.0)), "{removal:?}");
+    fill(&mut rig, 14);
+    assert_eq!(rig.flushed, rig.log.len());
+}

@@ -29,15 +29,20 @@ fn recovery_that_cannot_list_or_read_is_fatal() {
 fn file_of_a_newer_format_is_refused_not_cut() {
     let mut rig = Rig::running();
     rig.sync(500);
+    rig.run();
+    rig.save(rig.journal.last_lsn());
     rig.stop();
     let raw = rig.disk.raw(0);
     raw[8..12].copy_from_slice(&9_u32.to_be_bytes());
     raw[4..8].fill(0);
     let crc = crc_fast::crc32_iscsi(&raw[..64]);
     raw[4..8].copy_from_slice(&crc.to_be_bytes());
-    rig.begin_incarnation();
-    rig.run();
-    assert_eq!(rig.fatal, Some(FatalReason::JournalFormat { file: FileNo(0), version: 9 }));
+    for is_lost in [true, false] {
+        rig.is_checkpoint_lost = is_lost;
+        rig.begin_incarnation();
+        rig.run();
+        assert_eq!(rig.fatal, Some(FatalReason::JournalFormat { file: FileNo(0), version: 9 }));
+    }
 }
 
 #[test]
@@ -578,4 +583,57 @@ fn adopted_files_after_the_damage_are_replaced_even_in_a_later_incarnation() {
         rig.run();
     }
     assert_eq!(rig.disk.linked, [], "the file was written in place");
+}
+
+#[test]
+fn short_read_is_not_taken_for_the_end_of_the_journal() {
+    let mut rig = Rig::running();
+    fill(&mut rig, 2);
+    rig.begin_incarnation();
+    rig.poll();
+    rig.complete_kind("list");
+    rig.disk.raw(0).truncate(3 * SECTOR);
+    rig.run();
+    assert!(matches!(rig.fatal, Some(FatalReason::RecoveryFailed { .. })), "{:?}", rig.fatal);
+}
+
+#[test]
+fn records_after_a_clean_start_are_replayed_or_reported_when_their_file_is_damaged() {
+    let damages: [fn(&mut Rig); 4] = [
+        |rig| rig.disk.raw(0)[20] ^= 1,
+        |rig| rig.disk.raw(0)[..2 * SECTOR].fill(1),
+        |rig| rig.disk.raw(0).truncate(SECTOR),
+        |rig| drop(rig.disk.files.remove(&name(0))),
+    ];
+    for (at, damage) in damages.into_iter().enumerate() {
+        let mut rig = Rig::running();
+        fill(&mut rig, 1);
+        rig.stop_clean();
+        rig.restart();
+        fill(&mut rig, 2);
+        damage(&mut rig);
+        rig.begin_incarnation();
+        rig.run();
+        match at {
+            0 => assert_eq!((rig.fatal, &rig.replayed[..]), (None, &rig.log[1..])),
+            _ => assert!(
+                matches!(rig.fatal, Some(FatalReason::JournalDamaged { .. })),
+                "{at}: {:?}",
+                rig.fatal
+            ),
+        }
+    }
+}
+
+#[test]
+fn journal_that_stops_in_recovery_takes_nothing_and_loses_nothing() {
+    let mut rig = Rig::running();
+    fill(&mut rig, 2);
+    rig.begin_incarnation();
+    rig.poll();
+    assert_eq!(rig.note(Note::Dropped, Urgency::Sync), Err(AppendRefused::NotReady));
+    rig.stop();
+    assert_eq!(rig.journal.end(), None, "no checkpoint may call this stop clean");
+    rig.restart();
+    assert_eq!(rig.replayed.len(), 2);
 }

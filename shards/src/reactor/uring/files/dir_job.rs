@@ -333,3 +333,35 @@ impl DirJob {
 fn raw(fd: &Option<OwnedFd>) -> RawFd {
     fd.as_ref().map_or(-1, AsRawFd::as_raw_fd)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_step_is_repeated_unless_it_is_a_flush() {
+        let mut partitions = PartitionsDir::open(&std::env::temp_dir(), 8).unwrap();
+        let folder =
+            |stage| DirTask::SyncFolder { partition: PartitionId::default(), stage, dir: None, removals: 0 };
+        let replace = |stage| {
+            let content = VectoredWrite::new(0, Vec::new(), &Default::default());
+            DirTask::Replace { content, stage, fd: None, temporary: CString::default() }
+        };
+        let recycle = |renamed| {
+            let reuse = ReuseFile { from: "a".into(), to: "b".into(), size: None, flags: None, opened: None };
+            DirTask::Recycle { from: FileNo(0), to: FileNo(1), reuse, renamed }
+        };
+        let mut fails = |task| {
+            let mut job = DirJob::blocking(OpNo(1), task);
+            matches!(job.on_result(-libc::EINTR, &mut partitions), DirJobStep::Done(Err(_)))
+        };
+        assert_eq!(
+            [folder(FolderStage::Open), replace(ReplaceStage::Rename), recycle(false)].map(&mut fails),
+            [false; 3]
+        );
+        assert_eq!(
+            [folder(FolderStage::Flush), replace(ReplaceStage::FlushDir), recycle(true)].map(fails),
+            [true; 3]
+        );
+    }
+}

@@ -282,4 +282,23 @@ mod tests {
         assert_eq!(purposes.map(|purpose| is_private(purpose, 100)), [true, false, false, false]);
         assert_eq!(purposes.map(|purpose| is_private(purpose, 1 << 20)), [true, true, true, false]);
     }
+
+    #[test]
+    fn a_failure_is_reported_for_a_new_folder_and_for_a_file_that_has_left_the_cache() {
+        let mut partitions = PartitionsDir::open(&std::env::temp_dir(), 8).unwrap();
+        let file = FileName::Segment(SegmentName {
+            partition: PartitionId::default(),
+            base: Offset(0),
+            generation: 0,
+        });
+        let failed = Some(Err(DiskError::Io(libc::EIO)));
+        for stage in [FileJobStage::MakeFolder, FileJobStage::Act] {
+            let mut job = FileJob { stage, ..FileJob::new(OpNo(1), file, FileAction::Sync, &mut partitions) };
+            assert_eq!(job.on_result(-libc::EIO, &mut partitions), failed);
+        }
+        partitions.opened(file, no_file());
+        let mut job = FileJob::new(OpNo(1), file, FileAction::Sync, &mut partitions);
+        partitions.forget(file);
+        assert_eq!(job.on_result(-libc::EIO, &mut partitions), failed);
+    }
 }

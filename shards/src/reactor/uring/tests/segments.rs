@@ -456,3 +456,39 @@ fn what_the_scheduler_cuts_into_slices_arrives_whole() {
         assert!(if urgent.is_empty() { steps == 0 } else { steps > 12 }, "{urgent:?}: {steps}");
     }
 }
+
+#[test]
+fn a_checkpoint_that_cannot_be_opened_written_or_flushed_leaves_the_old_one() {
+    let dir = TempDir::new();
+    let mut running = journal_at(&dir.0);
+    let replace = |text| vec![DiskOp::Replace { op: OP, file: FileName::Checkpoint, parts: of(text) }];
+    all_work(&mut running, replace("old"));
+    for (target, error) in [
+        ("/dev/full", DiskError::NoSpace),
+        ("/dev/null", DiskError::Io(libc::EINVAL)),
+        (".", DiskError::Io(libc::EISDIR)),
+    ] {
+        std::os::unix::fs::symlink(target, dir.0.join("0/checkpoint.preparing")).unwrap();
+        let events = disk(&mut running, replace("new"));
+        assert!(matches!(events[0], DiskEvent::Done { result: Err(e), .. } if e == error), "{events:?}");
+        assert_eq!(load(&mut running).unwrap(), "old");
+    }
+}
+
+#[test]
+fn what_cannot_be_read_is_neither_empty_nor_missing() {
+    let dir = TempDir::new();
+    let mut running = journal_at(&dir.0);
+    let error = DiskError::Io(libc::EISDIR);
+    // An adopted segment is opened only for reading, so it is the read that fails.
+    for file in [seg(0, 0), FileName::Segment(SegmentName { generation: ADOPTED, ..name(0, 0) })] {
+        std::fs::create_dir_all(path(&dir.0, file)).unwrap();
+        assert_eq!(get(&mut running, file, 0, 10), Err(error));
+    }
+    std::fs::create_dir(dir.0.join("0/checkpoint")).unwrap();
+    let events = disk(&mut running, vec![DiskOp::Load { op: OP, file: FileName::Checkpoint }]);
+    assert!(matches!(events[0], DiskEvent::Loaded { result: Err(e), .. } if e == error), "{events:?}");
+    std::fs::remove_dir_all(dir.0.join("0")).unwrap();
+    let events = disk(&mut running, vec![DiskOp::List { op: OP }]);
+    assert!(matches!(events[0], DiskEvent::Listed { result: Err(_), .. }), "{events:?}");
+}
