@@ -148,7 +148,9 @@ pub(super) fn timestamps(records: &[u8], header: &BatchHeader) -> impl Iterator<
     let mut left = RecordCursor(records);
     (0..header.records).map_while(move |_| {
         let (timestamp_delta, offset_delta, _) = left.record()?;
-        Some((u32::try_from(offset_delta).ok()?, header.timestamp_ms(timestamp_delta)))
+        // Compressed records may be stored unchecked. An offset beyond the batch would make a consumer skip others.
+        let offset_delta = u32::try_from(offset_delta).ok().filter(|&it| it <= header.last_offset_delta)?;
+        Some((offset_delta, header.timestamp_ms(timestamp_delta)))
     })
 }
 

@@ -372,6 +372,20 @@ fn timestamp_in_a_batch_that_cannot_be_unpacked_is_found_at_its_first_record() {
     );
 }
 
+/// A leader stores compressed records without reading them, so their offset deltas can be anything.
+#[test]
+fn timestamp_is_never_found_beyond_its_batch() {
+    let whole = out_of_order().build();
+    let read = records_of(&whole).unwrap();
+    let body = [read[0].bytes, read[2].bytes].concat();
+    let bytes = BatchBuilder::new().compressed(Compression::None, 100, 2, &body).packed(Compression::Lz4);
+    let bytes = changed(bytes.build().to_vec(), |b| b[35..43].copy_from_slice(&300_i64.to_be_bytes()));
+    let h = *validate_produced(&bytes, LIMITS).unwrap().first();
+    let first = Some(TimestampMatch { offset: Offset(0), timestamp_ms: 100 });
+    assert_eq!(first_at_or_after(&h, &bytes, Offset(0), 150), first);
+    assert_eq!(largest_timestamp(&h, &bytes, Offset(0)), first);
+}
+
 fn records_of(batch: &[u8]) -> Result<Vec<Record<'_>>, BatchError> {
     Records::new(&parse_header(batch)?, &batch[HEADER_BYTES..]).collect()
 }
