@@ -144,7 +144,7 @@ const IMPURE: [&[&str]; 19] = [
 ];
 
 /// The only files that may contain `unsafe`.
-const UNSAFE_FILES: [&str; 24] = [
+const UNSAFE_FILES: [&str; 25] = [
     "shards/src/reactor/glommio/eventfd.rs",
     "shards/src/reactor/uring/executor_shard.rs",
     "shards/src/reactor/uring/accept.rs",
@@ -168,6 +168,7 @@ const UNSAFE_FILES: [&str; 24] = [
     "shards/src/reactor/uring/send.rs",
     "shards/src/reactor/uring/stalls.rs",
     "src/base/allocator.rs",
+    "src/cli/hangup.rs",
     "src/node/runtime/doorbell.rs",
 ];
 

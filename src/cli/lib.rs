@@ -26,6 +26,7 @@ mod cores;
 mod damage;
 mod docs;
 pub mod group;
+mod hangup;
 mod hedging;
 mod image;
 pub mod log_inspect;

@@ -11,6 +11,7 @@ use serde_json::json;
 use super::image::NodeConfig;
 use super::output::printable;
 use super::{Cli, Command, DevCommand, ServeArgs, Stop, Supervisor};
+use crate::hangup::HeldHangup;
 use crate::logging;
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_node::api::{Engine, OnCores, Serving, Settings};
@@ -22,7 +23,9 @@ use highwater_node::runtime::signals::StopSignals;
 /// line starts a node, `extend` adds your services and protocols to it.
 pub fn run(extend: impl FnOnce(Serving) -> highwater_base::handle::Result<Serving>) -> ExitCode {
     let mut format = LogFormat::Human;
-    let done = match Cli::parse() {
+    let (hangup, command) = (HeldHangup::new(), Cli::parse());
+    let hangup = matches!(command, Command::Serve(_)).then_some(hangup);
+    let done = match command {
         Command::Serve(args) => {
             let loaded;
             (format, loaded) = args.load_for_start();
@@ -30,7 +33,7 @@ pub fn run(extend: impl FnOnce(Serving) -> highwater_base::handle::Result<Servin
                 let serving = extend(loaded.config.clone().into());
                 let serving =
                     serving.map_err(|error| Failure::new(ExitStatus::Refused, error.to_string()))?;
-                serve(&args, &loaded, &translated.unwrap_or_default(), &serving.on_cores())
+                serve(&args, &loaded, &translated.unwrap_or_default(), &serving.on_cores(), hangup)
             })
         }
         Command::Config(command) => command.run_to(&mut std::io::stdout().lock()),
@@ -87,6 +90,7 @@ fn serve(
     loaded: &LoadedConfig,
     translated: &[String],
     on_cores: &OnCores,
+    hangup: Option<HeldHangup>,
 ) -> Result<(), Failure> {
     let logging = logging::init(&loaded.config.log)?;
     for key in translated {
@@ -106,7 +110,7 @@ fn serve(
     let entered = runtime.enter();
     let mut signals = StopSignals::take_all()
         .map_err(|e| Failure::new(ExitStatus::Environment, format!("cannot install signal handlers: {e}")))?;
-    drop(entered);
+    drop((entered, hangup));
     let engine = Engine::launch_with(loaded, on_cores)?;
     let (ready, ended) = (engine.ready(), engine.ended());
     let greet = async {

@@ -95,6 +95,7 @@ impl<'a> Supervisor<'a> {
 
     /// Calls `exec` on the installed binary, keeping the arguments and the process id. Returns only if `exec` fails.
     pub fn restart() -> Failure {
+        crate::hangup::ignore();
         let error = std::process::Command::new(program()).args(std::env::args_os().skip(1)).exec();
         Failure::new(ExitStatus::Environment, format!("cannot restart {}: {error}", program().display()))
     }
