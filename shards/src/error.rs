@@ -122,4 +122,9 @@ pub enum PartitionError {
         "an earlier batch of this producer was refused, and has to be stored first; send both again in order"
     )]
     BehindRefusal,
+    /// The node's cluster was founded on the empty disks of another cluster's nodes.
+    #[error(
+        "this node's cluster was founded by mistake beside another one, and takes no records: see `highwater cluster status`"
+    )]
+    FoundedByMistake,
 }

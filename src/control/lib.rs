@@ -7,6 +7,8 @@
 #![cfg_attr(not(internals), doc(hidden))]
 
 #[doc(hidden)]
+pub mod addresses;
+#[doc(hidden)]
 pub mod balancing;
 mod core;
 pub mod forming;

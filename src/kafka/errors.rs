@@ -163,7 +163,7 @@ impl From<PartitionError> for ErrorCode {
             PartitionError::FencedCoordinator => Self::TransactionCoordinatorFenced,
             PartitionError::NotEnoughReplicas => Self::NotEnoughReplicas,
             // After this code, every client retries at the same leader, and knows that nothing was stored.
-            PartitionError::BehindRefusal => Self::NotEnoughReplicas,
+            PartitionError::BehindRefusal | PartitionError::FoundedByMistake => Self::NotEnoughReplicas,
             PartitionError::NotEnoughReplicasAfterAppend => Self::NotEnoughReplicasAfterAppend,
             // After this code, clients retry in the same order. An
             // overloaded shard may be able to accept the records by then.

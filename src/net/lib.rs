@@ -165,6 +165,7 @@ pub struct Incoming {
     /// The encoded request, which the network does not interpret.
     pub body: Bytes,
     peer: Option<Rc<PeerIdentity>>,
+    run: Option<u64>,
     reply: Option<ReplyFn>,
 }
 
@@ -179,12 +180,18 @@ impl Incoming {
             // This fails if the caller has given up, which does not matter.
             let _ = reply.send(answer);
         });
-        (Self { from, kind, body, peer: None, reply: Some(reply) }, answered)
+        (Self { from, kind, body, peer: None, run: None, reply: Some(reply) }, answered)
     }
 
     /// Returns the authenticated identity of the caller, or `None` if the call comes from the same process.
     pub fn peer(&self) -> Option<&PeerIdentity> {
         self.peer.as_deref()
+    }
+
+    /// Returns the caller's number from [`peers::Peers::take_applicants`].
+    #[doc(hidden)]
+    pub fn run(&self) -> Option<u64> {
+        self.run
     }
 
     /// Sends the response to the caller. `body` must have at most [`BODY_MAX`] bytes.

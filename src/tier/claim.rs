@@ -155,6 +155,9 @@ impl<W: World> Tier<W> {
     }
 
     pub(crate) async fn judge_claims(&self) -> Result<Vec<PrefixClaim>, Fault> {
+        if self.safeguards.is_drill {
+            return Err(Fault::Other(crate::DRILL.into()));
+        }
         let (mut claims, image) = (self.claims().await?, self.world.image());
         let first = PrefixClaim { generation: 0, heartbeat: None, cluster: image.cluster_id.to_string() };
         if claims.is_empty() {

@@ -170,7 +170,13 @@ pub struct Safeguards {
     pub delete_delay: Duration,
     /// With 0, the scrub only compares listings.
     pub scrub_bytes_per_second: u64,
+    /// Whether the cluster is a restored copy that must never claim the bucket.
+    pub is_drill: bool,
 }
+
+/// Why a drill writes nothing.
+pub const DRILL: &str =
+    "this cluster is a drill, so it only reads the bucket, and keeps new records on its disks";
 
 /// One node's use of the bucket.
 pub struct Tier<W: World> {

@@ -144,6 +144,7 @@ fn of_users(users: Option<&UsersScenario>, counts: &Counts) -> Vec<Switch> {
             Plot::ColdStart => ("cold_start", counts.cold_starts),
             Plot::Zones => ("zones", counts.second_zones_lost),
             Plot::NewDisk => ("new_disk", counts.new_disks),
+            Plot::Hosts => ("hosts", counts.addresses_changed.min(counts.calls_of_copies_refused)),
         };
         Switch::new(name, users.is_some_and(|users| users.plot == plot), effects)
     };
@@ -163,5 +164,10 @@ fn of_users(users: Option<&UsersScenario>, counts: &Counts) -> Vec<Switch> {
         ),
         Switch::new("forced_removal", removes, counts.forced_removals),
     ];
-    Plot::WEIGHTS.into_iter().map(|(plot, _)| of_plot(plot)).chain(options).collect()
+    Plot::WEIGHTS
+        .into_iter()
+        .map(|(plot, _)| of_plot(plot))
+        .chain([of_plot(Plot::Hosts)])
+        .chain(options)
+        .collect()
 }

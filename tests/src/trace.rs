@@ -220,6 +220,7 @@ impl RunTrace {
             FromControl::Handoff(handoff, order) => self.handoff(&format!("{order:?}"), handoff),
             FromControl::Placed(handoff, _) => self.handoff("placed", handoff),
             FromControl::Repair(directive) => self.text(&format!("{directive:?}")),
+            FromControl::FoundedByMistake(is_so) => self.word("founded by mistake", &[u64::from(*is_so)]),
             FromControl::CatchUpLimit(limit) => self.word("catch-up limit", limit.as_slice()),
             FromControl::Lease { until } => self.word("lease until", &[until.as_nanos()]),
             FromControl::Verified { numbers, .. } => self.word("verified", numbers),

@@ -509,6 +509,9 @@ pub enum FromControl<V, R> {
     /// Limits the rate at which the shard sends records to followers outside the ISR, in bytes per second. `None` sets
     /// no limit.
     CatchUpLimit(Option<u64>),
+    /// Whether producers get [`PartitionError::FoundedByMistake`].
+    #[doc(hidden)]
+    FoundedByMistake(bool),
     /// Concerns damage, repair, or the comparison of logs.
     Repair(crate::repair::ShardCommand),
     /// A step in moving a replica to another shard.

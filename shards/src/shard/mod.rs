@@ -489,6 +489,7 @@ impl<F: Front> Shard<F> {
                 self.hosting.lease_until = Some(until);
                 self.replicas.core.on_lease(until);
             }
+            FromControl::FoundedByMistake(is_so) => self.replicas.core.is_founded_by_mistake = is_so,
             FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),
             FromControl::Repair(directive) => {
                 self.replication.on_shard_command(&mut self.replicas, directive)

@@ -240,6 +240,7 @@ impl From<PartitionError> for Error {
             | E::NotLeader
             | E::FencedLeaderEpoch
             | E::UnknownLeaderEpoch
+            | E::FoundedByMistake
             | E::OffsetNotAvailable => ErrorKind::NotAvailable,
             E::NotEnoughReplicas | E::NotEnoughReplicasAfterAppend => ErrorKind::NotEnoughReplicas,
             E::TimedOut => ErrorKind::TimedOut,

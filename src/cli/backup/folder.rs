@@ -25,6 +25,7 @@ use highwater_metadata::image::Incarnation;
 use highwater_node::runtime::data_dir::{
     DataDir, DataDirError, EVACUATION_RESERVE, LOCK, OLDER_COPY, PARTITIONS, RESTORED,
 };
+use highwater_node::runtime::{drill, mounts};
 use highwater_store::{self, FILE_NAME, StoreConfig, StoreError};
 
 const MANIFEST: &str = "manifest.json";
@@ -32,7 +33,7 @@ const DATA: &str = "data";
 const FORMAT: u32 = 1;
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
 /// Names that a backup skips. A directory that holds only these names counts as empty.
-const IGNORED: [&str; 3] = [LOCK, "lost+found", EVACUATION_RESERVE];
+const IGNORED: [&str; 5] = [LOCK, "lost+found", EVACUATION_RESERVE, mounts::RECORD, mounts::MARKER];
 /// Maximum folder depth, which guards against symbolic link loops.
 const DEPTH_MAX: usize = 8;
 const CHUNK_BYTES: usize = 1 << 20;
@@ -171,14 +172,16 @@ pub(super) fn restore(
     backup: &Path,
     data_dir: &Path,
     configured: Option<NodeId>,
+    is_drill: bool,
 ) -> Result<BackupManifest, Failure> {
-    restore_with(backup, data_dir, configured, |path, name| fs::hard_link(path, name))
+    restore_with(backup, data_dir, configured, is_drill, |path, name| fs::hard_link(path, name))
 }
 
 fn restore_with(
     backup: &Path,
     data_dir: &Path,
     configured: Option<NodeId>,
+    is_drill: bool,
     link: HardLinkFn,
 ) -> Result<BackupManifest, Failure> {
     let mut manifest = BackupManifest::read(backup)?;
@@ -190,6 +193,8 @@ fn restore_with(
             backup.display()
         )));
     }
+    let nameless = || refused("this backup does not name its node, so a drill needs --config");
+    let drilled = is_drill.then(|| manifest.content.node.or(configured).ok_or_else(nameless)).transpose()?;
     check_empty(data_dir)?;
     let absolute = std::path::absolute(data_dir).map_err(file_error(data_dir))?;
     let missing: Vec<&Path> = absolute.ancestors().take_while(|folder| !folder.exists()).collect();
@@ -210,7 +215,14 @@ fn restore_with(
     }
     let restored = data_dir.join(RESTORED);
     File::create(&restored).and_then(|file| file.sync_all()).map_err(file_error(&restored))?;
-    target.give_away(&restored)?;
+    if let Some(node) = drilled {
+        step(&format!("the drill has the cluster id {}", drill::convert(data_dir, node)?));
+    }
+    mounts::record(data_dir);
+    names(data_dir)
+        .map_err(file_error(data_dir))?
+        .iter()
+        .try_for_each(|name| target.give_away(&data_dir.join(name)))?;
     target.give_away(&data_dir.join(LOCK))?;
     missing.iter().try_for_each(|folder| target.give_away(folder))?;
     fs::remove_file(&marker).and_then(|()| sync_folder(data_dir)).map_err(file_error(&marker))?;
@@ -420,8 +432,8 @@ mod tests {
         fs::hard_link(node.join(FILE_NAME), node.join("partitions/link")).unwrap();
         back_up(&node, &backup).unwrap();
         assert!(back_up(&node, &backup).unwrap_err().message.contains("not empty"));
-        assert!(restore(&backup, &node, None).unwrap_err().message.contains("not empty"));
-        let mut manifest = restore(&backup, &good, None).unwrap();
+        assert!(restore(&backup, &node, None, false).unwrap_err().message.contains("not empty"));
+        let mut manifest = restore(&backup, &good, None, false).unwrap();
         assert_eq!(fs::metadata(good.join("partitions/link")).unwrap().nlink(), 2);
         assert!(good.join("partitions/empty").is_dir() && hold(&good).unwrap().refusal().is_none());
 
@@ -429,7 +441,7 @@ mod tests {
             fs::write(backup.join(DATA).join(FILE_NAME), content).unwrap();
             assert_eq!(verify(&backup).unwrap_err().status, ExitStatus::Damaged);
         }
-        assert_eq!(restore(&backup, &bad, None).unwrap_err().status, ExitStatus::Damaged);
+        assert_eq!(restore(&backup, &bad, None, false).unwrap_err().status, ExitStatus::Damaged);
         assert!(hold(&bad).unwrap().refusal().unwrap().contains("did not finish"));
 
         manifest.content.files[0].links.push("../outside".into());
@@ -452,8 +464,8 @@ mod tests {
         verify(&backup).unwrap();
         assert!(!backup.join(DATA).join("zlink").exists(), "the bytes are stored once");
         assert!(hold(&backup.join(DATA)).unwrap().refusal().unwrap().contains("restore node"));
-        restore(&backup, &linked, None).unwrap();
-        restore_with(&backup, &copied, None, refuse).unwrap();
+        restore(&backup, &linked, None, false).unwrap();
+        restore_with(&backup, &copied, None, false, refuse).unwrap();
         for (data_dir, names) in [(linked, 2), (copied, 1)] {
             assert_eq!(fs::read(data_dir.join("zlink")).unwrap(), b"content");
             assert_eq!(fs::metadata(data_dir.join("zlink")).unwrap().nlink(), names);
@@ -474,7 +486,7 @@ mod tests {
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::chown(&home, Some(4711), Some(4712)).unwrap();
         }
-        restore(&backup, &home.join("new/data"), None).unwrap();
+        restore(&backup, &home.join("new/data"), None, false).unwrap();
         let owner = |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid())).unwrap();
         for name in ["..", ".", LOCK, FILE_NAME, "partitions", "partitions/link"] {
             assert_eq!(owner(&home.join("new/data").join(name)), owner(&home), "{name}");

@@ -21,6 +21,7 @@ Examples:
   highwater backup node /backups/node-1 --config /etc/highwater/node.yaml
   highwater backup verify /backups/node-1
   highwater restore node /backups/node-1 --data-dir /var/lib/highwater
+  highwater restore node /backups/node-1 --config drill1.yaml --drill
   highwater backup metadata cluster.backup
   highwater restore metadata cluster.backup
   highwater restore bucket --yes
@@ -33,6 +34,7 @@ backup: see `highwater cluster replace`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// Copy the data directory of a stopped node into a new folder, with checksums
+    #[command(mut_arg("drill", |arg| arg.hide(true)))]
     Node(FolderArgs),
     /// Save the topics, settings, users and ACLs of a running cluster to a new file; records are not saved
     Metadata(FileArgs),
@@ -69,6 +71,9 @@ pub struct FolderArgs {
     /// The node's configuration file; can also be set with HIGHWATER_CONFIG
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Give the copies a cluster id of their own, a read-only bucket and paused mirrors, to run beside the original
+    #[arg(long)]
+    drill: bool,
     /// Print JSON instead of text
     #[arg(long)]
     json: bool,
@@ -99,6 +104,9 @@ impl BackupCommand {
     /// Carries out the command, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         match self {
+            Self::Node(args) if args.drill => {
+                Err(refused("--drill is an option of `highwater restore node`"))
+            }
             Self::Node(args) => {
                 let done = format!("backed up to {}", args.backup.display());
                 folder::back_up(&args.locate()?.0, &args.backup)?.report(&done, args.json, out)
@@ -125,7 +133,7 @@ impl RestoreCommand {
             Self::Node(args) => {
                 let (data_dir, node) = args.locate()?;
                 let done = format!("restored to {}", data_dir.display());
-                folder::restore(&args.backup, &data_dir, node)?.report(&done, args.json, out)?;
+                folder::restore(&args.backup, &data_dir, node, args.drill)?.report(&done, args.json, out)?;
                 super::progress::step("in a cluster, restore every node before you start any of them");
                 Ok(())
             }

@@ -20,6 +20,8 @@ pub enum ClusterCommand {
     Wait(AdminArgs),
     /// Make a node join an existing cluster; the node must not be in a cluster yet
     Join(JoinArgs),
+    /// Let a cluster that was founded by mistake beside another one take records again
+    Keep(AdminArgs),
     /// Move a node's replicas and vote to the others, and remove it from the cluster
     Remove(RemoveArgs),
     /// Allow a dead node that lost its disk or its metadata to rejoin with the same id; it keeps the logs that it has
@@ -49,7 +51,11 @@ impl ClusterCommand {
     /// Returns the options that all `cluster` subcommands share: admin address, output format and timeout.
     pub fn admin(&self) -> &AdminArgs {
         match self {
-            Self::Status(admin) | Self::Wait(admin) | Self::Lag(admin) | Self::Disk(admin) => admin,
+            Self::Status(admin)
+            | Self::Wait(admin)
+            | Self::Lag(admin)
+            | Self::Disk(admin)
+            | Self::Keep(admin) => admin,
             Self::Drain(args) => &args.admin,
             Self::Undrain(args) => &args.admin,
             Self::Rebalance(args) => &args.admin,

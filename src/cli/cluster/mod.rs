@@ -51,6 +51,7 @@ impl ClusterCommand {
                 let done = change(node, "/cluster/join", &json!({ "through": args.through }))?;
                 report(out, &args.admin, &done)
             }
+            Self::Keep(admin) => report(out, admin, &change(node, "/cluster/keep", &json!({}))?),
             Self::Remove(args) => remove::run(node, args, out),
             Self::Replace(args) => {
                 remove::warn_if_needed(node, args.node);

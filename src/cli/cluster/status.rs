@@ -32,6 +32,10 @@ pub(super) struct ClusterStatus {
     pub nodes: Vec<BrokerRow>,
     members: Vec<RaftMemberRow>,
     other_clusters: Vec<OtherCluster>,
+    /// Why the node that has answered takes no records.
+    pub refusal: Option<String>,
+    copies: Vec<String>,
+    warnings: Vec<String>,
 }
 
 /// A node that is registered as a broker.
@@ -177,6 +181,10 @@ impl ClusterStatus {
             out.push_str("only a leader knows the states; `highwater members` shows which nodes are alive\n");
         }
         out.extend(self.other_clusters().map(|other| format!("error: {other}\n")));
+        out.extend(self.refusal.iter().map(|why| format!("error: {}\n", printable(why))));
+        out.extend(
+            self.copies.iter().chain(&self.warnings).map(|it| format!("warning: {}\n", printable(it))),
+        );
         out
     }
 

@@ -20,7 +20,9 @@ pub(super) const SUPERVISOR_COMMANDS_LEVEL: u16 = 5;
 pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (status, aside) = wait(admin.timeout_s.into(), || {
         let status: ClusterStatus = admin.get("/cluster")?;
-        if let Some(other) = status.other_clusters().next() {
+        if let Some(other) =
+            status.other_clusters().next().or_else(|| status.refusal.as_deref().map(printable))
+        {
             return Err(refused(other));
         }
         let healthy = check_healthy(admin, status, None)?;

@@ -459,7 +459,8 @@ impl Control {
     fn on_snapshot(&mut self, image: Image) {
         assert!(image.revision >= self.image.revision, "a snapshot never takes the node back");
         let old = std::mem::replace(&mut self.image, image);
-        if self.image.cluster_id.is_empty() {
+        // In a drill, the snapshot may be from the backup, and name the cluster that was copied.
+        if !old.cluster_id.is_empty() {
             self.image.cluster_id = old.cluster_id.clone();
         }
         // Snapshots do not include the partition-to-shard mapping.

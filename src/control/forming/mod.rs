@@ -37,6 +37,8 @@ mod identity;
 mod listening;
 mod other_clusters;
 mod roll_call;
+#[doc(hidden)]
+pub mod roster_notice;
 mod rounds;
 #[cfg(test)]
 mod sim;

@@ -37,8 +37,9 @@ impl fmt::Display for OtherCluster {
         write!(
             f,
             "node {node} at {host} belongs to another cluster, {cluster_id}. Each has records of its own, and they \
-             are never merged. If one was founded by mistake, keep clients away from it and copy its records out, \
-             then move its nodes' data directories away. If both are to stay, correct `cluster.seeds` and remove \
+             are never merged. To make one cluster of them, keep clients away from all but one, and copy the others' \
+             records out. Stop all of the others' nodes, move their data directories away, and start them again: they \
+             join the cluster that is left, after `highwater cluster replace` if that lists them. If both are to stay, correct `cluster.seeds` and remove \
              the dead nodes whose addresses the other uses"
         )
     }

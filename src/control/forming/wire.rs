@@ -200,14 +200,14 @@ pub fn decode_join_answer(bytes: &[u8]) -> Result<JoinAnswer, WireError> {
     Ok(answer)
 }
 
-fn body<T: DeserializeOwned>(schema: Schema, bytes: &[u8]) -> Result<T, WireError> {
+pub(crate) fn body<T: DeserializeOwned>(schema: Schema, bytes: &[u8]) -> Result<T, WireError> {
     if bytes.len() > BODY_MAX {
         return Err(WireError::TooLong(bytes.len()));
     }
     Ok(open(schema, bytes)?)
 }
 
-fn check(fits: bool, what: &'static str) -> Result<(), WireError> {
+pub(crate) fn check(fits: bool, what: &'static str) -> Result<(), WireError> {
     if fits { Ok(()) } else { Err(WireError::Bounds(what)) }
 }
 
@@ -220,7 +220,7 @@ fn check_founders(cluster: ClusterId, founders: &Founders) -> Result<(), WireErr
     check(founders.members().is_empty() || founders.cluster_id() == cluster, "cluster id")
 }
 
-fn is_endpoint(at: &Endpoint) -> bool {
+pub(crate) fn is_endpoint(at: &Endpoint) -> bool {
     (1..=HOST_BYTES_MAX).contains(&at.host.len())
         && at.port != 0
         && at.host.chars().all(|c| c.is_ascii_graphic())

@@ -159,6 +159,10 @@ pub struct HandshakeOutcome {
 }
 
 impl HandshakeOutcome {
+    pub(crate) fn peer_run(&self) -> Option<u64> {
+        self.params.runs[usize::from(self.dialed)]
+    }
+
     /// Verifies the dialer's last handshake message, which says whether the dialer accepts the connection. If the
     /// dialer refuses, stores the reason in [`Self::refusal`], unless this node has already refused.
     pub fn opened(&mut self, open: &[u8; OPEN_LEN]) -> Result<(), HandshakeError> {

@@ -17,7 +17,7 @@
 //! | 32 | 16 | disk id |
 //! | 48 | 22 | cluster id |
 //! | 70 | 2 | the UDP port on which the node accepts QUIC, or 0 |
-//! | 72 | 32 | nonce |
+//! | 72 | 32 | nonce; with bit 5, its first 8 bytes are a number that the process has drawn at its start |
 //!
 //! The flags byte:
 //!
@@ -26,6 +26,7 @@
 //! - Bit 2: the connection is for a stream between two shards.
 //! - Bit 3: the connection is for Kafka requests.
 //! - Bit 4: the node has a certificate.
+//! - Bit 5: the nonce begins with the number of the process. Releases up to 0.1.6 ignore this bit.
 //! - Bits 6 and 7: the encryption setting (0 unsupported, 1 off, 2 on, 3 required).
 //!
 //! Protocol version 1 ignores the UDP port and flag bits 3 to 7, and sends them as zeros.
@@ -53,6 +54,7 @@ const HAS_TARGET_NODE: u8 = 2;
 const FOR_STREAM: u8 = 4;
 const FOR_KAFKA: u8 = 8;
 const HAS_CERTIFICATE: u8 = 16;
+const HAS_RUN: u8 = 32;
 const ENCRYPTION_SHIFT: u8 = 6;
 /// The encryption settings, indexed by the top two bits of the hello's flags byte.
 const ENCRYPTIONS: [Option<Encryption>; 4] =
@@ -98,6 +100,8 @@ pub(crate) struct TransportOffer {
     /// Whether the node has a certificate issued by a private CA.
     pub has_certificate: bool,
     pub quic_port: Option<u16>,
+    /// Tells this process from one that runs from a copy of its data directory.
+    pub run: Option<u64>,
 }
 
 impl TransportOffer {
@@ -108,6 +112,10 @@ impl TransportOffer {
         if self.has_certificate {
             hello[11] |= HAS_CERTIFICATE;
         }
+        if let Some(run) = self.run {
+            hello[11] |= HAS_RUN;
+            hello[72..80].copy_from_slice(&run.to_le_bytes());
+        }
         hello[70..72].copy_from_slice(&self.quic_port.unwrap_or(0).to_le_bytes());
     }
 
@@ -116,6 +124,7 @@ impl TransportOffer {
             encryption: ENCRYPTIONS[usize::from(hello[11] >> ENCRYPTION_SHIFT)],
             has_certificate: hello[11] & HAS_CERTIFICATE != 0,
             quic_port: Some(u16::from_le_bytes(array(hello, 70))).filter(|port| *port != 0),
+            run: (hello[11] & HAS_RUN != 0).then(|| u64::from_le_bytes(array(hello, 72))),
         }
     }
 }

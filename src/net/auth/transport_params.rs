@@ -29,6 +29,8 @@ pub(crate) struct TransportParams {
     pub binding: [u8; 16],
     /// The acceptor's UDP port for QUIC; `None` if the acceptor does not offer QUIC.
     pub quic_port: Option<u16>,
+    /// See [`TransportOffer::run`]: the dialer's, and the acceptor's.
+    pub runs: [Option<u64>; 2],
     /// The reason to refuse the connection, if one end requires encryption or a certificate and the other end cannot
     /// provide it.
     pub refusal: Option<Refusal>,
@@ -48,6 +50,13 @@ impl TransportParams {
         });
         let mac = secret.over(TLS_BINDING, dialer, acceptor).finalize().into_bytes();
         let binding = *mac.first_chunk().expect("a MAC has 32 bytes");
-        Self { tls, secret: 0, binding, quic_port: offers[1].quic_port, refusal }
+        Self {
+            tls,
+            secret: 0,
+            binding,
+            quic_port: offers[1].quic_port,
+            runs: offers.map(|offer| offer.run),
+            refusal,
+        }
     }
 }

@@ -225,7 +225,7 @@ impl PeersInner {
     pub(super) fn admit(
         self: &Rc<Self>,
         from: IpAddr,
-        peer: PeerIdentity,
+        (peer, run): (PeerIdentity, Option<u64>),
         channel: impl Future<Output = io::Result<RpcChannel>> + 'static,
     ) {
         let mut inbound = self.inbound.borrow_mut();
@@ -234,7 +234,7 @@ impl PeersInner {
         let task = tokio::task::spawn_local(async move {
             let channel = tokio::time::timeout(inner.config.handshake_timeout, channel).await;
             match channel.unwrap_or_else(|late| Err(late.into())) {
-                Ok(channel) => answer(&inner, channel, from, peer).await,
+                Ok(channel) => answer(&inner, channel, from, peer, run).await,
                 Err(error) if error.kind() != io::ErrorKind::InvalidData => {
                     inner.count_refusal(HandshakeError::Unfinished.name(), &format!("from {from}: {error}"));
                 }
@@ -288,21 +288,29 @@ fn welcome(
         return tracing::debug!(%from, "a peer's connection broke right after its handshake: {error}");
     }
     match negotiated.purpose {
-        Purpose::Calls => {
-            inner.admit(from, negotiated.peer, RpcChannel::over_tcp(stream, tls, negotiated.keys))
-        }
-        Purpose::Stream { .. } => inner.deliver_stream(stream, from, &negotiated, tls),
-        Purpose::Kafka => inner.deliver_kafka_connection(stream, negotiated.peer.node, tls),
+        Purpose::Calls => inner.admit(
+            from,
+            (negotiated.peer, negotiated.peer_run()),
+            RpcChannel::over_tcp(stream, tls, negotiated.keys),
+        ),
+        Purpose::Stream { .. } | Purpose::Kafka => inner.vet(stream, from, negotiated, tls),
     }
 }
 
 /// Answers a peer's calls until its connection ends.
-async fn answer(inner: &Rc<PeersInner>, channel: RpcChannel, from: IpAddr, peer: PeerIdentity) {
+async fn answer(
+    inner: &Rc<PeersInner>,
+    channel: RpcChannel,
+    from: IpAddr,
+    peer: PeerIdentity,
+    run: Option<u64>,
+) {
     let node = peer.node;
     let counters = inner.counters_of(node);
     let pipe = Rc::new(SendPipe::new(inner.config.limits.queued_bytes_max));
     let mut answerer = ServerEnd {
         peer: Rc::new(peer),
+        run,
         pipe: Rc::clone(&pipe),
         open: [const { Cell::new(0) }; 3].into(),
         reservations: Default::default(),
@@ -334,6 +342,7 @@ impl Drop for IncomingReservation {
 struct ServerEnd {
     inner: Rc<PeersInner>,
     peer: Rc<PeerIdentity>,
+    run: Option<u64>,
     pipe: Rc<SendPipe>,
     /// Number of pending calls in each class, indexed by [`Class`].
     open: Rc<[Cell<usize>; 3]>,
@@ -387,7 +396,7 @@ impl MessageHandler for ServerEnd {
             }
         });
         let peer = Some(Rc::clone(&self.peer));
-        let incoming = Incoming { from: self.peer.node, kind, body, peer, reply: Some(reply) };
+        let incoming = Incoming { from: self.peer.node, kind, body, peer, run: self.run, reply: Some(reply) };
         match self.inner.incoming.try_send(incoming) {
             Ok(()) => {}
             Err(TrySendError::Full(incoming)) => incoming.refuse(TOO_MANY_CALLS),

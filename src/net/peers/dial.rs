@@ -13,7 +13,7 @@ use super::channel::RpcChannel;
 use super::handshake::{self, DialerParams};
 use super::{BAD_TLS, PeersInner, tcp};
 use crate::CallError;
-use crate::auth::{HandshakeError, HandshakeOutcome, PeerIdentity, Purpose, Refusal};
+use crate::auth::{HandshakeError, HandshakeOutcome, PeerIdentity, PeerLookup, Purpose, Refusal};
 use crate::refusals::RefusedAddress;
 
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub(super) enum DialError {
     Tls { at: SocketAddr, error: std::io::Error },
 }
 
-/// A TCP connection that both ends have accepted. TLS has not begun yet.
+/// A TCP connection after its handshake. TLS has not begun yet.
 pub(super) struct DialedSocket {
     pub stream: TcpStream,
     pub negotiated: Box<HandshakeOutcome>,
@@ -42,6 +42,7 @@ pub(super) struct DialedSocket {
 pub(super) struct ReadyConnection {
     pub channel: RpcChannel,
     pub peer: PeerIdentity,
+    pub run: Option<u64>,
     pub address: SocketAddr,
 }
 
@@ -77,9 +78,15 @@ impl PeersInner {
         at: &Endpoint,
         to: Option<NodeId>,
     ) -> Result<ReadyConnection, DialError> {
-        let DialedSocket { stream, negotiated, tls, address } = self.dial(at, to, Purpose::Calls).await?;
+        let dialed = self.dial(at, to, Purpose::Calls).await?;
         #[cfg(feature = "quic")]
-        self.learn_route(at, address.ip(), &negotiated);
+        self.learn_route(at, dialed.address.ip(), &dialed.negotiated);
+        self.open_channel(dialed).await
+    }
+
+    pub(super) async fn open_channel(&self, dialed: DialedSocket) -> Result<ReadyConnection, DialError> {
+        let DialedSocket { stream, negotiated, tls, address } = dialed;
+        let run = negotiated.peer_run();
         let HandshakeOutcome { peer, keys, .. } = *negotiated;
         let channel =
             tokio::time::timeout(self.config.connect_timeout, RpcChannel::over_tcp(stream, tls, keys))
@@ -89,7 +96,7 @@ impl PeersInner {
                     std::io::ErrorKind::InvalidData => DialError::Tls { at: address, error },
                     _ => error.into(),
                 })?;
-        Ok(ReadyConnection { channel, peer, address })
+        Ok(ReadyConnection { channel, peer, run, address })
     }
 
     /// Connects to a node over TCP and runs the handshake. It is an error if either end refuses the connection.
@@ -99,26 +106,39 @@ impl PeersInner {
         to: Option<NodeId>,
         purpose: Purpose,
     ) -> Result<DialedSocket, DialError> {
+        let dialed = self.shake_hands(at, to, purpose, self.me.get(), &|node| self.known(node)).await?;
+        match dialed.negotiated.refusal.zip(dialed.negotiated.why()) {
+            Some((refusal, why)) => Err(DialError::Refused { at: dialed.address, refusal, why }),
+            None => Ok(dialed),
+        }
+    }
+
+    /// Like [`Self::dial`], but also returns a connection that was refused.
+    pub(super) async fn shake_hands(
+        &self,
+        at: &Endpoint,
+        to: Option<NodeId>,
+        purpose: Purpose,
+        me: PeerIdentity,
+        knows: PeerLookup<'_>,
+    ) -> Result<DialedSocket, DialError> {
+        if self.avoided.borrow().contains(at) {
+            return Err(
+                std::io::Error::other("this is an address of the cluster that the drill has copied").into()
+            );
+        }
         let limit = self.config.connect_timeout;
         let dial = async {
             let (mut stream, at) =
                 tcp::connect(at, limit).await.inspect_err(|error| self.report_if_port_closed(to, error))?;
             self.set_up(&stream, purpose, true)?;
             let credentials = self.credentials();
-            let own = DialerParams {
-                secret: &credentials.secrets[0],
-                me: self.me.get(),
-                offer: credentials.offer,
-                knows: &|node| self.known(node),
-            };
+            let own = DialerParams { secret: &credentials.secrets[0], me, offer: credentials.offer, knows };
             let negotiated = handshake::dial(&mut stream, &own, to, purpose, &handshake::nonce()?)
                 .await
                 .map_err(|error| DialError::Handshake { at, error })?;
             self.report_if_foreign(at.ip(), &negotiated);
-            match (negotiated.refusal, negotiated.why()) {
-                (Some(refusal), Some(why)) => Err(DialError::Refused { at, refusal, why }),
-                _ => Ok(DialedSocket { stream, tls: credentials.tls(&negotiated), negotiated, address: at }),
-            }
+            Ok(DialedSocket { stream, tls: credentials.tls(&negotiated), negotiated, address: at })
         };
         tokio::time::timeout(limit, dial).await.unwrap_or(Err(DialError::TimedOut))
     }

@@ -32,6 +32,8 @@ pub(super) struct RpcLink {
     pub counters: Rc<PeerCounters>,
     /// The disk id of the connected peer, or `None` if there is no connection.
     pub disk: Cell<Option<DiskId>>,
+    /// The number of that peer's process.
+    pub run: Cell<Option<u64>>,
     limits: Limits,
     idle_max: Duration,
     state: RefCell<RpcLinkState>,
@@ -60,6 +62,7 @@ impl RpcLink {
             pipe: SendPipe::new(config.limits.queued_bytes_max),
             counters,
             disk: Cell::new(None),
+            run: Cell::new(None),
             limits: config.limits.clone(),
             idle_max: config.idle_max,
             state: RefCell::new(RpcLinkState {

@@ -22,6 +22,7 @@ mod handshake;
 mod kafka;
 mod link;
 mod ports;
+mod processes;
 #[cfg(feature = "quic")]
 pub mod quic;
 mod streams;
@@ -61,6 +62,8 @@ pub use foreign::ForeignMember;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use kafka::{Blocking, KafkaStream};
 pub use link::Backoff;
+#[doc(hidden)]
+pub use processes::{Applicant, Visited};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use streams::{ACCEPTED_MAX, Registration, Stream};
 
@@ -101,6 +104,9 @@ struct PeersInner {
     /// Takes the nodes whose ports are closed.
     closed_ports: RefCell<Option<mpsc::Sender<NodeId>>>,
     foreign_members: RefCell<Option<mpsc::Sender<ForeignMember>>>,
+    applicants: RefCell<Option<mpsc::Sender<Applicant>>>,
+    /// See [`Peers::avoid`].
+    avoided: RefCell<Vec<Endpoint>>,
     incoming: mpsc::Sender<Incoming>,
     incoming_bytes: Rc<Cell<usize>>,
     one_offs: Cell<u64>,
@@ -158,6 +164,8 @@ impl Peers {
             kafka: RefCell::default(),
             closed_ports: RefCell::default(),
             foreign_members: RefCell::default(),
+            applicants: RefCell::default(),
+            avoided: RefCell::default(),
             incoming,
             incoming_bytes: Rc::default(),
             one_offs: Cell::new(0),
@@ -391,11 +399,12 @@ impl PeersInner {
                 }
             };
             match connected {
-                Ok(ReadyConnection { channel, peer, address }) => {
+                Ok(ReadyConnection { channel, peer, run, address }) => {
                     if std::mem::replace(&mut was_linked, true) {
                         add(&link.counters.reconnects, 1);
                     }
                     link.disk.set(Some(peer.disk));
+                    link.run.set(run);
                     let began = Instant::now();
                     let ended = link.run(channel, self.dialer_keepalive()).await;
                     link.disk.set(None);

@@ -31,7 +31,7 @@ use super::owner::DataDirOwner;
 use super::reshard::{StoredHandoffNotes, reshard};
 use super::shard_count::{self, ProcessLimits};
 use super::shards::{disk_space, entropy, shard_setups};
-use super::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
+use super::{COMMANDS_MAX, Command, NodeError, listeners, mounts, reserve};
 use crate::config::{Config, CoreClaims, CorePlan, HostCpus, LoadedConfig, Memory, Mode, memory_limit};
 use crate::control::forming::{ClusterId, Founders, Member};
 use crate::control::lease::LeaseDurations;
@@ -243,7 +243,8 @@ fn boot_on_this_thread(
     for (partition, shard) in opened.placements {
         image.put_local_shard(partition, shard);
     }
-    if image.cluster_id.is_empty() {
+    // In a drill, the snapshot may name the cluster that was copied.
+    if !opened.identity.cluster_id.is_empty() {
         image.cluster_id = opened.identity.cluster_id.as_str().into();
     }
     let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
@@ -252,6 +253,7 @@ fn boot_on_this_thread(
         StoredHandoffNotes { arrivals: opened.arrivals, store: &mut opened.store, events: &mut events };
     reshard(config, &data_dir, (&mut image, &mut notes), shard_count)?;
     let arrivals = notes.arrivals;
+    mounts::record(data_dir.path());
     let admin = config.admin.addr.map(listen_admin).transpose()?;
     let peers = match config.cluster.mode {
         Mode::Standalone => None,
@@ -440,6 +442,7 @@ fn cluster_setup(
         formed,
         cluster_to_rejoin: None,
         balancer,
+        data_dir: config.storage.data_dir.clone(),
         shards,
         seed: u64::from_ne_bytes(entropy()?),
     })

@@ -478,6 +478,11 @@ impl ControlLoop {
                 ClusterEffect::Input(input) => self.handle(input)?,
                 ClusterEffect::PortClosed(node) => self.core.control.on_refused(clock::now(), node),
                 ClusterEffect::Founded(founders) => self.core.control.on_founded(founders),
+                ClusterEffect::FoundedByMistake(is_so) => {
+                    for shard in (0..).map(ShardId).take(self.backlog.len()) {
+                        self.send_to_shard(shard, ToDriver::Control(FromControl::FoundedByMistake(is_so)));
+                    }
+                }
                 ClusterEffect::PersistIdentity { cluster, founders } => {
                     let identity = &mut self.core.identity;
                     (identity.cluster_id, identity.founders) = (cluster.to_string(), founders);
@@ -552,7 +557,11 @@ impl ControlLoop {
         match command {
             Command::Request { request, reply } => self.on_request(request, reply)?,
             Command::Snapshot { reply } => self.ask_stats(reply),
-            Command::OtherClusters { reply } => drop(reply.send(self.cluster.other_clusters(clock::now()))),
+            Command::Identity { reply } => drop(reply.send(self.cluster.identity_report(clock::now()))),
+            Command::KeepCluster { reply } => {
+                let effect = self.cluster.keep_cluster(Box::new(move |kept| drop(reply.send(kept))));
+                self.carry_out(Vec::from_iter(effect))?;
+            }
             Command::Cluster { change, reply } => {
                 let reply = Box::new(move |changed| {
                     // The requester may be gone.
@@ -655,9 +664,12 @@ impl ControlLoop {
             }
             let asked = self.asked.swap_remove(at);
             let ClusterView { forming, raft, net, gossip } = self.cluster.view();
+            let refusal = self.cluster.refusal();
             let snapshot = Snapshot {
-                ready: self.core.control.is_ready(),
-                waits_for: self.cluster.waits_for_voters().or_else(|| self.core.control.waits_for()),
+                ready: self.core.control.is_ready() && refusal.is_none(),
+                waits_for: refusal
+                    .or_else(|| self.cluster.waits_for_voters())
+                    .or_else(|| self.core.control.waits_for()),
                 image: Arc::new(self.core.control.image().clone()),
                 control: self.core.control.stats(),
                 control_loop: self.watch.stats(),

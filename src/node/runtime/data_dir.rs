@@ -50,6 +50,17 @@ pub enum DataDirError {
         /// The operating system's error.
         error: io::Error,
     },
+    /// A folder that was on a file system of its own is empty or missing.
+    #[error(
+        "{} was on a disk of its own, which is not there: mount that disk, and start the node again. If the disk is lost \
+         and a new one is in its place, first create the empty file {}",
+        folder.display(), folder.join(super::mounts::MARKER).display()
+    )]
+    #[non_exhaustive]
+    NotMounted {
+        /// The folder within the data directory.
+        folder: PathBuf,
+    },
 }
 
 /// A data directory that this process has locked. The kernel releases the lock when the process ends, even in a crash.
@@ -73,6 +84,7 @@ impl DataDir {
     #[doc(hidden)]
     pub fn hold_within(path: &Path, wait_max: Duration) -> Result<Self, DataDirError> {
         let unusable = |error| DataDirError::Unusable { path: path.to_owned(), error };
+        super::mounts::check(path)?;
         std::fs::create_dir_all(path).map_err(unusable)?;
         let name = path.join(LOCK);
         let mut lock = OpenOptions::new()
@@ -135,7 +147,9 @@ impl DataDir {
                 Some(format!("storage.data_dir: {} is not a folder", file.display()))
             }
             _ => {
-                std::fs::read_to_string(path.join(OLDER_COPY)).ok().filter(|why| !is_fixed_by_replacing(why))
+                let refusal = std::fs::read_to_string(path.join(OLDER_COPY)).ok();
+                let unmounted = super::mounts::check(path).err().map(|error| error.to_string());
+                unmounted.or(refusal.filter(|why| !is_fixed_by_replacing(why)))
             }
         }
     }
@@ -198,6 +212,16 @@ impl DataDir {
     pub fn partitions(&self) -> PathBuf {
         self.path.join(PARTITIONS)
     }
+}
+
+/// Gives a small file this content durably. A crash leaves the old content or the new one.
+pub(super) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
+    let draft = path.with_extension("new");
+    let mut file = File::create(&draft)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    std::fs::rename(draft, path)?;
+    File::open(path.with_file_name("."))?.sync_all()
 }
 
 /// Returns the size and the free bytes of the file system that has `folder`. As in `df`, blocks that are reserved for root

@@ -18,6 +18,8 @@ pub mod data_dir;
 mod data_dir_reader;
 mod diverged;
 mod doorbell;
+#[doc(hidden)]
+pub mod drill;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod fronts;
 #[doc(hidden)]
@@ -30,6 +32,8 @@ mod metadata_files;
 mod mirror;
 #[doc(hidden)]
 pub mod mismatches;
+#[doc(hidden)]
+pub mod mounts;
 mod node;
 mod operations;
 mod owner;

@@ -106,9 +106,12 @@ pub enum Command {
     /// Asks the controller for the sizes and rates of all partitions. There is no reply if it does not answer.
     #[doc(hidden)]
     Loads { reply: oneshot::Sender<crate::control::balancing::ClusterLoads> },
-    /// Asks for the other clusters that this node has met lately.
+    /// Asks for the other clusters and the copies that this node has met lately.
     #[doc(hidden)]
-    OtherClusters { reply: oneshot::Sender<Vec<crate::control::forming::OtherCluster>> },
+    Identity { reply: oneshot::Sender<super::cluster::IdentityReport> },
+    /// Lets a cluster that was founded by mistake take records again.
+    #[doc(hidden)]
+    KeepCluster { reply: oneshot::Sender<crate::control::membership::change::MembershipChangeResult> },
     /// Reads the cluster's secrets again, and uses them from now on.
     ReloadSecrets {
         /// The settings that say where to read the secrets from.

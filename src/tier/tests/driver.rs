@@ -62,6 +62,7 @@ impl Driver {
 
     pub fn start(&mut self, node: NodeId) {
         let safeguards = Safeguards {
+            is_drill: false,
             delete_delay: Duration::from_millis(DELAY_MS as u64),
             scrub_bytes_per_second: 64 << 20,
         };

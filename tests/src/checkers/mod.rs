@@ -44,6 +44,7 @@ use crate::wire::{ReadCall, WireReadAnswer};
 
 /// The name of the check that no second cluster is founded.
 pub const ONE_CLUSTER: &str = "one cluster";
+pub const ONE_PROCESS: &str = "one process";
 
 /// A broken invariant.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

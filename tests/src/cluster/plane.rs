@@ -80,6 +80,7 @@ pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> T
             FromControl::IsrRefused { partition, partition_epoch, refusal }
         }
         FromControl::CatchUpLimit(limit) => FromControl::CatchUpLimit(limit),
+        FromControl::FoundedByMistake(is_so) => FromControl::FoundedByMistake(is_so),
         FromControl::Repair(directive) => FromControl::Repair(directive),
         FromControl::Lease { until } => FromControl::Lease { until },
         FromControl::Verified { numbers, verdict } => FromControl::Verified { numbers, verdict },

@@ -43,10 +43,12 @@ pub enum Plot {
     Zones,
     /// The only seed loses its disk, and is started with an empty one.
     NewDisk,
+    /// Disks are copied to other hosts, and nodes change or swap their addresses.
+    Hosts,
 }
 
 impl Plot {
-    /// Each plot, with its share of the seeds.
+    /// Each plot but `Hosts`, which takes every eighth seed, with its share of the others.
     pub const WEIGHTS: [(Self, usize); 5] = [
         (Self::Maintenance, 5),
         (Self::Death, 4),
@@ -67,6 +69,14 @@ pub enum OperatorStep {
     /// Switches off the zone that has the most votes among those that are on.
     PowerOffZone,
     PowerOnWithNewDisk(usize),
+    /// Changes the addresses of nodes that are off, and the seeds with which nodes start from now on.
+    Renumber {
+        nodes: Vec<usize>,
+        swaps: bool,
+    },
+    /// Starts copies of these nodes' disks on other hosts, which have each other as seeds.
+    StartCopies(Vec<usize>),
+    EndCopies,
     /// Stops the node cleanly, and starts it with this file.
     Restart(usize, NodeFile),
     Drain(usize, bool),
@@ -105,6 +115,7 @@ pub fn is_users_seed(seed: u64) -> bool {
 pub fn of_seed(seed: u64, features: Features) -> Config {
     let (r, ms) = (&mut Rng::new(seed, "users", 0), Duration::from_millis);
     let plot = *r.pick(&Plot::WEIGHTS.map(|(plot, weight)| vec![plot; weight]).concat());
+    let plot = if seed % 8 == 5 { Plot::Hosts } else { plot };
     let has_faults = matches!(plot, Plot::Maintenance | Plot::Death | Plot::ColdStart) && r.chance(400);
     let features = draw_features(plot, has_faults, features, r);
     let mut users = UsersScenario::draw(plot, plot == Plot::Maintenance && !has_faults, r);
@@ -242,14 +253,15 @@ impl UsersScenario {
         let nodes = *r.pick(match plot {
             Plot::Maintenance => &[2, 3, 3, 3, 4][..],
             Plot::Zones => &[5, 6, 6, 6, 7],
-            Plot::Death | Plot::ColdStart | Plot::NewDisk => &[3, 3, 3, 4, 5],
+            Plot::Death | Plot::ColdStart | Plot::NewDisk | Plot::Hosts => &[3, 3, 3, 4, 5],
         });
         let early = match plot {
-            Plot::Zones => nodes,
+            Plot::Zones | Plot::Hosts => nodes,
             Plot::NewDisk => 2 + r.index(nodes - 1),
             _ => (1 + r.index(nodes * 2)).min(nodes),
         };
         let seeds = if plot == Plot::NewDisk || r.chance(300) { 1 } else { early.min(3) };
+        let seeds = if plot == Plot::Hosts { nodes } else { seeds };
         let zones = if plot == Plot::Zones || r.chance(300) { 3 } else { 0 };
         let (usual, differing) = (NodeFile::draw(r), *r.pick(&[0, 300, 700]));
         let files = (0..nodes).map(|_| if r.chance(differing) { NodeFile::draw(r) } else { usual }).collect();
@@ -320,6 +332,18 @@ impl UsersScenario {
                 let zone = Vec::from_iter((0..nodes).filter(|node| node % 3 == victim % 3));
                 steps.extend([PowerOff(zone.clone()), Rest(DEAD_AFTER), rest(r, 1000..2000), PowerOffZone]);
                 steps.extend(zone.into_iter().map(PowerOn));
+            }
+            Plot::Hosts => {
+                let some = |count: usize| Vec::from_iter((0..count).map(|at| (victim + at) % nodes));
+                // Beside a controller, the copy of a node that is down would be that node after a move.
+                let down = some(*r.pick(&[0, 0, nodes - 1]));
+                let copies = some(*r.pick(&[1, nodes, nodes]));
+                steps.extend([PowerOff(down.clone()), StartCopies(copies), rest(r, 1000..2500), EndCopies]);
+                steps.extend(down.into_iter().map(PowerOn));
+                let (count, swaps) = *r.pick(&[(1, false), (2, true), (nodes, false), (nodes, true)]);
+                let stopped = some(*r.pick(&[count, nodes]));
+                steps.extend([Settle, PowerOff(stopped.clone()), Renumber { nodes: some(count), swaps }]);
+                stopped.into_iter().for_each(|node| steps.extend([rest(r, 0..400), PowerOn(node)]));
             }
             Plot::NewDisk => {
                 let mut mend = [Ask(Change::Replace(node_id(0))), PowerOnWithNewDisk(0)];

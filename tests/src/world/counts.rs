@@ -196,6 +196,8 @@ counts! {
     tiered_topics,
     nodes_switched_off,
     cold_starts,
+    addresses_changed,
+    calls_of_copies_refused,
     /// Zones that failed while another one was down and fenced.
     second_zones_lost,
     new_disks,

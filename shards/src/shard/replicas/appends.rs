@@ -128,6 +128,7 @@ impl Appender<'_> {
             }
             self.core.arm_producers(slot);
         }
+        super::floor::check_cluster(self.core, slot)?;
         self.full_followers.check_floor(self.core, slot)?;
         let base_offset = self.core.partitions[slot].log_end();
         for (header, bytes) in batches.iter() {

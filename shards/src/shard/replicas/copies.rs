@@ -66,6 +66,7 @@ impl Appender<'_> {
         epoch: LeaderEpoch,
         mut batches: &[u8],
     ) -> Result<(), PartitionError> {
+        super::floor::check_cluster(self.core, slot)?;
         self.full_followers.check_floor(self.core, slot)?;
         let bytes_max =
             self.core.batch_bytes_max.max(if self.core.peers_take_any_batch { COPIED_BYTES_MAX } else { 0 });

@@ -55,6 +55,7 @@ pub struct ReplicaCore {
     pub storage: Sleeper<Storage>,
     /// The latest topic metadata, or `None` until the first metadata arrives.
     pub topics: Option<Box<dyn TopicLookup>>,
+    pub is_founded_by_mistake: bool,
     /// Whether the shard is shutting down. If so, it accepts no new requests and follows no leader.
     pub is_stopping: bool,
     /// Leadership lease expiry; `None` means no limit.
@@ -85,6 +86,7 @@ impl ReplicaCore {
             partitions: ReplicaTable::new(config.node),
             storage: Sleeper::new(Storage::new(config.storage.clone())),
             topics: None,
+            is_founded_by_mistake: false,
             is_stopping: false,
             lease: None,
             timers: TimerTable::default(),

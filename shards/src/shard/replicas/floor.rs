@@ -78,6 +78,15 @@ impl FullFollowers {
     }
 }
 
+/// Refuses the same records as the floor does, so that consumers can still commit offsets.
+#[inline]
+pub(super) fn check_cluster(core: &ReplicaCore, slot: Slot) -> Result<(), PartitionError> {
+    if core.is_founded_by_mistake && !ignores_floor(core, core.partitions[slot].id) {
+        return Err(PartitionError::FoundedByMistake);
+    }
+    Ok(())
+}
+
 fn ignores_floor(core: &ReplicaCore, id: PartitionId) -> bool {
     core.topics.as_ref().is_some_and(|topics| topics.ignores_floor(id.topic))
 }

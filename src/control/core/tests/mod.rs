@@ -220,7 +220,7 @@ impl World {
             }
             FromControl::IsrRefused { partition, refusal, .. } => state.refused.push((partition, refusal)),
             FromControl::Repair(ShardCommand::Elected(all)) => state.election_wait = Some(all[0].wait),
-            FromControl::CatchUpLimit(_) | FromControl::Repair(_) => {}
+            FromControl::CatchUpLimit(_) | FromControl::FoundedByMistake(_) | FromControl::Repair(_) => {}
             FromControl::Handoff(..) | FromControl::Placed(..) => unreachable!("nothing changes shards"),
             FromControl::Lease { until } => state.lease = Some(until),
             FromControl::Stats { .. } | FromControl::Op { .. } | FromControl::Verified { .. } => {}

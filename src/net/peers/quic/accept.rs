@@ -108,7 +108,7 @@ async fn greet(
         let early_kinds = inner.quic.get().filter(|_| receive.is_0rtt()).map(|quic| quic.early_kinds);
         inner.admit(
             from,
-            negotiated.peer,
+            (negotiated.peer, negotiated.peer_run()),
             std::future::ready(Ok(RpcChannel { early_kinds, ..channel(send, receive) })),
         );
     }

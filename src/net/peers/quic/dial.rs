@@ -172,7 +172,12 @@ impl PeersInner {
         dialed.push((negotiated.peer, connection.clone()));
         // The TLS handshake is complete now, so streams that share the connection carry no 0-RTT data.
         *latest = Some(connection);
-        Ok(ReadyConnection { channel: channel(send, receive), peer: negotiated.peer, address: route.address })
+        Ok(ReadyConnection {
+            channel: channel(send, receive),
+            peer: negotiated.peer,
+            run: negotiated.peer_run(),
+            address: route.address,
+        })
     }
 
     /// Sends a call as 0-RTT data, if `kind` is listed in `early_kinds`. If this returns `None`, the caller must send

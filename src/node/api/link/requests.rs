@@ -423,7 +423,10 @@ impl KafkaCalls {
         use PartitionError as E;
         let is_named = |error: &E| returned.error_message.as_deref() == Some(&error.to_string());
         self.check(returned.error_code).map_err(|error| {
-            match [E::InvalidBatch, E::TimestampTooOld, E::ReadOnly].into_iter().find(is_named) {
+            match [E::InvalidBatch, E::TimestampTooOld, E::ReadOnly, E::FoundedByMistake]
+                .into_iter()
+                .find(is_named)
+            {
                 Some(named) => named,
                 None if returned.error_code == ErrorCode::InvalidRecord.wire() => E::KeyMissing,
                 None => error,

@@ -153,6 +153,7 @@ impl OpenedBucket {
             defaults: config.topic_defaults(),
         };
         let mut safeguards = Safeguards::default();
+        safeguards.is_drill = super::drill::Drill::of(&config.storage.data_dir).is_some();
         safeguards.delete_delay = remote.delete_delay;
         safeguards.scrub_bytes_per_second = remote.scrub_bytes_per_second;
         let ((shards, inbox), commands) = (side_thread::enter(gates), commands.downgrade());
@@ -172,6 +173,7 @@ impl OpenedBucket {
                 commands,
                 images,
                 data_dir,
+                is_drill: safeguards.is_drill,
             };
             let tier = Tier::with_safeguards(node, settings, safeguards);
             LocalSet::new().block_on(&runtime, serve(tier, inbox, status_sender, queued));
@@ -237,9 +239,15 @@ struct NodeTierIo {
     commands: mpsc::WeakSender<Command>,
     images: watch::Receiver<Arc<Image>>,
     data_dir: PathBuf,
+    is_drill: bool,
 }
 
 impl NodeTierIo {
+    /// An operator's commands write without a claim, too.
+    fn check_writable(&self) -> Result<(), Fault> {
+        if self.is_drill { Err(Fault::Other(highwater_tier::DRILL.into())) } else { Ok(()) }
+    }
+
     async fn command<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
         ask(&self.commands.upgrade()?, command).await
     }
@@ -276,6 +284,7 @@ impl World for NodeTierIo {
     }
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Fault> {
+        self.check_writable()?;
         self.store.put(name, bytes).await
     }
 
@@ -300,6 +309,7 @@ impl World for NodeTierIo {
     }
 
     async fn delete(&self, names: Vec<String>) -> Result<(), Fault> {
+        self.check_writable()?;
         self.store.delete(&names).await
     }
 

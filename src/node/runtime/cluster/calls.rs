@@ -11,13 +11,17 @@ use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
+use super::addresses::visit;
 use super::balancer::CALL_BALANCER;
 use super::lease::on_lease_request;
+use super::mistake::CALL_KEEP;
 use super::orders::CALL_ORDER;
 use super::quorum::{self, CALL_QUORUM};
 use super::transactions::{CALL_TXN, on_txn_call};
 use super::{CALL_QUERY, ClusterDriver, ClusterEffect, ClusterPhase, JoinedCluster, OnChanged};
 use crate::config::HostPort;
+use crate::control::addresses::check_move;
+use crate::control::forming::roster_notice::CALL_ROSTER;
 use crate::control::forming::wire::{
     CALL_JOIN, CALL_JOIN_FORWARDED, CALL_WHO, ClusterJoinRequest, JoinAnswer, decode_joining,
     encode_join_answer, encode_who,
@@ -55,37 +59,31 @@ impl ClusterDriver {
                 }
                 return self.form(now, forming::Input::AskedBy(from));
             }
-            CALL_JOIN | CALL_JOIN_FORWARDED => self.on_joining(call, image),
-            _ => {
-                let ClusterPhase::Running(running) = &mut self.state else {
-                    call.refuse("this node is in no cluster yet");
-                    return Ok(Vec::new());
-                };
-                if !is_of(running, &call) {
-                    call.refuse("the caller is not in this node's cluster");
-                } else if call.kind == CALL_CHANGE {
-                    return Ok(on_change(running, call, image));
-                } else if call.kind == CALL_ORDER {
-                    self.on_order(call);
-                } else if call.kind == CALL_QUORUM {
-                    quorum::on_call(&running.raft.status(), call);
-                } else if call.kind == CALL_TXN {
-                    return Ok(on_txn_call(call).into_iter().collect());
-                } else if call.kind == CALL_LEASE {
-                    return Ok(on_lease_request(running, call)
-                        .map(ClusterEffect::Input)
-                        .into_iter()
-                        .collect());
-                } else if let (CALL_BALANCER, Some(balancer)) = (call.kind, &self.balancer) {
-                    balancer.clone().on_call(call);
-                } else if let (CALL_QUERY, Some(on_query)) = (call.kind, &self.on_query) {
-                    on_query(call);
-                } else {
-                    running.raft.on_call(call);
-                }
-            }
+            CALL_JOIN => self.on_joining(call, image),
+            CALL_ROSTER => return Ok(Vec::from_iter(self.on_roster(call))),
+            _ => self.vet(now, call),
         }
         Ok(Vec::new())
+    }
+
+    /// Handles a call of a process that counts as a member.
+    pub(super) fn on_member_call(&mut self, call: Incoming, image: &Image) -> Vec<ClusterEffect> {
+        let ClusterPhase::Running(running) = &mut self.state else { return Vec::new() };
+        match (call.kind, &self.balancer, &self.on_query) {
+            (CALL_JOIN_FORWARDED, ..) => self.on_joining(call, image),
+            (CALL_CHANGE, ..) => return on_change(running, call, image),
+            (CALL_KEEP, ..) => return vec![self.on_keep(call)],
+            (CALL_ORDER, ..) => self.on_order(call),
+            (CALL_QUORUM, ..) => quorum::on_call(&running.raft.status(), call),
+            (CALL_TXN, ..) => return Vec::from_iter(on_txn_call(call)),
+            (CALL_LEASE, ..) => {
+                return Vec::from_iter(on_lease_request(running, call).map(ClusterEffect::Input));
+            }
+            (CALL_BALANCER, Some(balancer), _) => balancer.clone().on_call(call),
+            (CALL_QUERY, _, Some(on_query)) => on_query(call),
+            _ => running.raft.on_call(call),
+        }
+        Vec::new()
     }
 
     /// Registers `on_query` as the handler for [`CALL_QUERY`] calls from this cluster's nodes. Returns the handle for
@@ -108,8 +106,8 @@ impl ClusterDriver {
         let speaks_for_itself = call
             .peer()
             .is_none_or(|peer| (peer.node, peer.disk) == (joining.member.node, joining.member.disk));
-        if is_forwarded && !is_of(running, &call) {
-            return call.refuse("the caller is not in this node's cluster");
+        if !running.addresses.is_member() {
+            return answer(call, &JoinAnswer::NotNow("that process does not count as its node".into()));
         }
         if !is_forwarded && !speaks_for_itself {
             return call.refuse("the caller requests to join for another node");
@@ -133,10 +131,11 @@ impl ClusterDriver {
                 });
             }
             // A member is accepted even without a leader, because the log may need this very node to elect one.
+            // Only a leader changes an address.
             None if status
                 .members
                 .get(&joining.member.node)
-                .is_some_and(|m| m.disk == joining.member.disk) =>
+                .is_some_and(|m| *m == raft_member(&joining.member)) =>
             {
                 answer(call, &welcome(running));
             }
@@ -166,11 +165,22 @@ impl ClusterDriver {
             Admission::Move(member) => (Action::Move(member), "is now"),
         };
         let at = joining.member.at;
-        if let Some(peers) = &self.peers {
+        let Some(peers) = self.peers.clone() else { return call.refuse("this node is standalone") };
+        // A node that is in no cluster yet answers no visit, and has acknowledged nothing.
+        let is_heard = running.members.is_heard(node);
+        let old = running.addresses.route(node).filter(|_| joining.cluster.is_some() || is_heard).cloned();
+        if old.is_none() {
             peers.set_peer(node, at.clone());
         }
-        let raft = running.raft.clone();
+        let (raft, from) = (running.raft.clone(), self.member.at.clone());
         spawn_local(async move {
+            if let Some(old) = old {
+                let look = |at| visit(&peers, &from, at, Some(node));
+                let (old, new) = tokio::join!(look(&old), look(&at));
+                if let Err(why) = check_move(node, old.as_ref(), new.as_ref(), is_heard) {
+                    return answer(call, &JoinAnswer::NotNow(why.to_string()));
+                }
+            }
             match act(&raft, action).await {
                 Ok(()) => {
                     highwater_base::info!("node {node} {news} at {}", show(&at));
@@ -211,10 +221,6 @@ pub(super) fn forward_change(peers: Peers, leader: NodeId, change: Change, reply
             ))),
         });
     });
-}
-
-fn is_of(running: &JoinedCluster, call: &Incoming) -> bool {
-    call.peer().is_some_and(|peer| peer.cluster == Some(running.cluster))
 }
 
 fn welcome(running: &JoinedCluster) -> JoinAnswer {

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::sort;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::{ClusterDriver, ClusterPhase, TaskResult};
@@ -22,7 +21,6 @@ use crate::metadata::image::Endpoint;
 use crate::net::auth::Refusal;
 use crate::net::peers::Peers;
 use crate::net::{CallError, Class};
-use crate::raft::Raft;
 
 /// Timeout for resolving a seed's host name. Together with [`ASK_TIME_MAX`], it must fit within one round of cluster
 /// discovery.
@@ -30,8 +28,6 @@ const RESOLVE_TIME_MAX: Duration = Duration::from_secs(2);
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 /// Time limit for a request to join, which may wait for an election.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(12);
-/// Delay before a node retries announcing itself to its cluster.
-const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 
 impl ClusterDriver {
     /// Resolves `seed`, and asks the node at each address for its identity and its cluster.
@@ -67,40 +63,13 @@ impl ClusterDriver {
 
     /// Announces this node to the cluster, in case the node's address has changed. The response says whether the node
     /// was removed from the cluster while it was away.
-    pub(super) fn announce(&self) {
-        let (Some(peers), ClusterPhase::Running(running)) = (self.peers.clone(), &self.state) else { return };
-        let (joining, raft, seeds) = (self.joining(), running.raft.clone(), self.seeds.clone());
-        spawn_local(announce(peers, joining, raft, seeds, self.result_sender.clone()));
-    }
-}
-
-async fn announce(
-    peers: Peers,
-    joining: ClusterJoinRequest,
-    raft: Raft,
-    seeds: Vec<Endpoint>,
-    result_sender: mpsc::Sender<TaskResult>,
-) {
-    let me = joining.member.node;
-    for attempt in 0usize.. {
-        let status = raft.status();
-        // A leader need not announce itself, because it records its own address.
-        if status.leader == Some(me) || result_sender.is_closed() {
-            return;
-        }
-        let members = status.members.iter().filter(|(node, _)| **node != me);
-        let known = members
-            .filter_map(|(node, member)| Some((Some(*node), super::calls::endpoint(&member.cluster_addr)?)));
-        let seeds = seeds.iter().filter(|seed| **seed != joining.member.at).map(|seed| (None, seed.clone()));
-        let targets: Vec<(Option<NodeId>, Endpoint)> = known.chain(seeds).collect();
-        if let Some((node, at)) = targets.get(attempt % targets.len().max(1))
-            && let Ok(answer @ (JoinAnswer::Welcome { .. } | JoinAnswer::Refused(_))) =
-                ask_to_join(&peers, &joining, *node, at).await
-        {
-            let _ = result_sender.send(TaskResult::Announced(answer)).await;
-            return;
-        }
-        tokio::time::sleep(ANNOUNCE_EVERY).await;
+    pub(super) fn announce(&self, to: Endpoint) {
+        let Some(peers) = self.peers.clone() else { return };
+        let (joining, result_sender) = (self.joining(), self.result_sender.clone());
+        spawn_local(async move {
+            let answer = ask_to_join(&peers, &joining, None, &to).await;
+            let _ = result_sender.send(TaskResult::Announced(answer.ok())).await;
+        });
     }
 }
 

@@ -43,6 +43,9 @@ impl ClusterDriver {
     /// [`super::CHECK_INTERVAL`]. A standalone node needs no lease, because no other node can lead in its place.
     pub(super) fn renew_lease(&self) -> Option<Input> {
         let (ClusterPhase::Running(running), Some(_)) = (&self.state, &self.peers) else { return None };
+        if !running.addresses.is_member() {
+            return None;
+        }
         let (me, status) = (self.member.node, running.raft.status());
         let raft_state = raft_state(&status, &BTreeMap::from([(me, Duration::ZERO)]), me);
         Some(Input::RenewLease { standing: raft_state.filter(|_| status.leader == Some(me)) })

@@ -1,4 +1,4 @@
-//! Drives the [`MembershipManager`], which decides who the members of the metadata log are. Also keeps the peers' addresses up to
+//! Drives the [`MembershipManager`], which decides who the members of the metadata log are. Also keeps the peers' disks up to
 //! date on every node.
 //!
 //! This code runs on the control core. Each change runs in a task of its own, which reports its result exactly once.
@@ -92,6 +92,11 @@ impl MembershipDriver {
         image: &Image,
         call: impl FnOnce(&mut MembershipManager, MembershipContext<'_>) -> T,
     ) -> T {
+        let log = self.log_state();
+        call(&mut self.roster, MembershipContext { now: clock::now(), log: &log, image })
+    }
+
+    pub(super) fn log_state(&self) -> LogState {
         let status = self.raft.status();
         let last = status.last_log.unwrap_or(0);
         let member = |(id, member): (&NodeId, &raft::Member)| {
@@ -105,15 +110,14 @@ impl MembershipDriver {
             };
             (*id, member)
         };
-        let log = LogState {
+        LogState {
             term: status.term,
             leader: status.leader,
             members: status.members.iter().map(member).collect_tree(),
             is_joint: status.is_joint,
             is_full: self.raft.is_full(),
             predecessor: status.predecessor,
-        };
-        call(&mut self.roster, MembershipContext { now: clock::now(), log: &log, image })
+        }
     }
 
     fn carry_out(&mut self) -> Vec<ClusterEffect> {
@@ -165,9 +169,6 @@ impl MembershipDriver {
         }
         let changed = members.iter().filter(|(node, member)| self.known.get(node) != Some(member));
         for (node, member) in changed.filter(|(_, member)| member.disk != VACANT) {
-            if let Some(at) = endpoint(&member.cluster_addr) {
-                peers.set_peer(*node, at);
-            }
             peers.set_disk(*node, member.disk);
         }
         for node in self.known.keys().chain(members.keys()) {
@@ -181,10 +182,23 @@ impl MembershipDriver {
         peers.doubt_disks(followed.is_none() && !leads);
     }
 
+    /// Returns the leader that this node hears from, or this node if it leads with a majority.
+    pub(super) fn controller(&self) -> Option<NodeId> {
+        let status = self.raft.status();
+        self.leads_with_majority(&status)
+            .then_some(status.node)
+            .or(self.raft.followed().map(|leader| leader.node))
+    }
+
+    /// Whether a member answers this leader's heartbeats.
+    pub(super) fn is_heard(&self, node: NodeId) -> bool {
+        self.raft.status().silent.get(&node).is_some_and(|time| *time < self.election_timeout)
+    }
+
     pub(super) fn roll_call_context(&self) -> RollCallContext {
         let status = self.raft.status();
         RollCallContext {
-            has_leader: self.raft.followed().is_some() || self.leads_with_majority(&status),
+            has_leader: self.controller().is_some(),
             votes: status.voters.contains(&status.node),
         }
     }

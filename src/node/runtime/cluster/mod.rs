@@ -4,6 +4,7 @@
 //! This code runs on the control core, inside the `LocalSet` of its runtime. It never waits for a peer:
 //! requests to other nodes run in tasks of their own, and their results come back as [`TaskResult`].
 
+mod addresses;
 pub(super) mod balancer;
 mod calls;
 mod discovery;
@@ -11,14 +12,17 @@ mod gossip;
 mod kafka;
 mod lease;
 mod members;
+mod mistake;
 mod orders;
 mod quorum;
+mod report;
 mod roll_call;
 mod streams;
 mod transactions;
 mod transport;
 
 use std::cell::Cell;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -26,10 +30,11 @@ use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::sort;
-use highwater_shards::time::Instant;
+use highwater_shards::time::{Instant, LogLimit};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
 
+use self::addresses::MemberCall;
 use self::balancer::{BalancerDriver, BalancerSetup};
 use self::gossip::{GossipDriver, GossipSetup};
 pub use self::gossip::{GossipView, KeyChange, KeySecret, MemberInfo};
@@ -37,10 +42,14 @@ pub use self::kafka::KafkaRoute;
 pub(crate) use self::kafka::NodeClient;
 use self::lease::PendingLeaseCalls;
 use self::members::MembershipDriver;
+use self::mistake::MistakeState;
 pub use self::orders::Order;
+pub use self::report::IdentityReport;
 pub(in crate::runtime) use self::transport::PeersSetup;
 use super::NodeError;
 use super::core_mask::CoreMask;
+use super::drill::Drill;
+use crate::control::addresses::{AddressBook, Process, Sighting};
 use crate::control::balancing::BalanceMode;
 use crate::control::forming::wire::JoinAnswer;
 use crate::control::forming::{
@@ -57,7 +66,7 @@ use crate::metadata::image::{Endpoint, Image, Incarnation};
 use crate::metadata::request::{Reply, Request};
 use crate::net::Incoming;
 use crate::net::auth::{PeerIdentity, VERSION};
-use crate::net::peers::{ForeignMember, KafkaStream, Peers, Registration, Stream};
+use crate::net::peers::{Applicant, ForeignMember, KafkaStream, Peers, Registration, Stream};
 use crate::net::stats::NetStats;
 use crate::raft::{self, AdminError, NoNetwork, Raft, RaftConfig, RaftError, RaftStats, Status};
 use crate::runtime::fronts::Fronts;
@@ -89,12 +98,17 @@ pub(in crate::runtime) struct ClusterSetup {
     /// The only cluster that the node may join, because it has partition logs of that cluster.
     pub cluster_to_rejoin: Option<ClusterId>,
     pub balancer: BalancerSetup,
+    pub data_dir: PathBuf,
     pub shards: u16,
     pub seed: u64,
 }
 
 pub(in crate::runtime) struct ClusterDriver {
     member: Member,
+    /// The random number of this process.
+    run: u64,
+    drill: Option<Drill>,
+    mistake: MistakeState,
     may_vote: bool,
     /// Endpoints of the configured seeds, sorted by host and port.
     seeds: Vec<Endpoint>,
@@ -105,6 +119,8 @@ pub(in crate::runtime) struct ClusterDriver {
     calls: Option<mpsc::Receiver<Incoming>>,
     /// Answers [`CALL_QUERY`]. `None` in a build without the admin page.
     on_query: Option<Box<dyn Fn(Incoming)>>,
+    /// Receives the streams and Kafka connections whose processes have yet to be judged.
+    applicants: Option<mpsc::Receiver<Applicant>>,
     /// Receives the streams that shards of other nodes open.
     streams: Option<mpsc::Receiver<Stream>>,
     /// Receives the Kafka connections that other nodes open.
@@ -163,6 +179,8 @@ struct JoinedCluster {
     cluster: ClusterId,
     founders: Founders,
     members: MembershipDriver,
+    addresses: AddressBook<MemberCall>,
+    copies_logged: LogLimit,
     tick: Interval,
     gossip: Option<GossipDriver>,
     leases: PendingLeaseCalls,
@@ -199,6 +217,7 @@ pub(in crate::runtime) enum RaftOrClusterEvent {
 
 pub(in crate::runtime) enum ClusterEvent {
     Call(Incoming),
+    Applicant(Applicant),
     Stream(Stream),
     Kafka(KafkaStream),
     TaskResult(TaskResult),
@@ -230,8 +249,12 @@ pub(in crate::runtime) enum TaskResult {
         shard: ShardId,
         stream: Option<Stream>,
     },
-    /// This node announced itself and its address to the cluster, and received this answer.
-    Announced(JoinAnswer),
+    /// This node announced itself and its address to the cluster, and received this answer, if any.
+    Announced(Option<JoinAnswer>),
+    Visited {
+        at: Endpoint,
+        found: Option<Box<Sighting>>,
+    },
     RollCallEnded {
         at: Endpoint,
         answered_as: Option<NodeId>,
@@ -251,6 +274,8 @@ pub(in crate::runtime) enum ClusterEffect {
     PortClosed(NodeId),
     /// Tell the control core that these nodes have just founded a cluster that is to balance itself.
     Founded(Vec<NodeId>),
+    /// Tell the shards whether they refuse records.
+    FoundedByMistake(bool),
     /// Persist the node's cluster identity, then call [`ClusterDriver::start_raft`].
     PersistIdentity {
         cluster: ClusterId,
@@ -318,7 +343,11 @@ impl ClusterDriver {
         Ok(Self {
             balancer: handle.clone().map(|peers| BalancerDriver::start(member.node, peers, setup.balancer)),
             foreign_members: handle.as_ref().map(Peers::take_foreign_members),
+            applicants: handle.as_ref().map(|peers| peers.take_applicants(seed)),
             member,
+            run: seed,
+            drill: Drill::of(&setup.data_dir),
+            mistake: MistakeState::read(&setup.data_dir),
             may_vote,
             seeds,
             voters: setup.voters,
@@ -352,7 +381,9 @@ impl ClusterDriver {
 
     /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
     pub async fn next(&mut self, now: impl Fn() -> Instant) -> RaftOrClusterEvent {
-        let Self { calls, streams, kafka, closed_ports, foreign_members, task_result, state, .. } = self;
+        let Self {
+            calls, applicants, streams, kafka, closed_ports, foreign_members, task_result, state, ..
+        } = self;
         let call = async {
             tokio::select! {
                 call = recv_or_pending(calls) => ClusterEvent::Call(call),
@@ -361,6 +392,7 @@ impl ClusterDriver {
         };
         let stream = async {
             tokio::select! {
+                applicant = recv_or_pending(applicants) => ClusterEvent::Applicant(applicant),
                 stream = recv_or_pending(streams) => ClusterEvent::Stream(stream),
                 stream = recv_or_pending(kafka) => ClusterEvent::Kafka(stream),
             }
@@ -375,7 +407,7 @@ impl ClusterDriver {
                 call = call => call,
                 stream = stream => stream,
                 task_result = task_result => ClusterEvent::TaskResult(task_result),
-                hint = next_gossip_hint(&mut running.gossip) => ClusterEvent::Hint(hint),
+                hint = next_gossip_hint(&mut running.gossip), if running.addresses.may_gossip() => ClusterEvent::Hint(hint),
                 node = recv_or_pending(closed_ports) => ClusterEvent::PortClosed(node),
                 _ = running.tick.tick() => ClusterEvent::Tick,
             },
@@ -409,7 +441,11 @@ impl ClusterDriver {
         happened: ClusterEvent,
         image: &Image,
     ) -> Result<Vec<ClusterEffect>, NodeError> {
-        match happened {
+        let mut effects = match happened {
+            ClusterEvent::Applicant(applicant) => {
+                self.on_applicant(now, applicant);
+                Ok(Vec::new())
+            }
             ClusterEvent::Call(call) => self.on_call(now, call, image),
             ClusterEvent::Stream(stream) => Ok(vec![streams::on_stream(stream)]),
             ClusterEvent::Kafka(stream) => Ok(vec![self.on_kafka(stream)]),
@@ -418,14 +454,17 @@ impl ClusterDriver {
             ClusterEvent::Hint(hint) => Ok(self.on_hint(hint, image)),
             ClusterEvent::PortClosed(node) => Ok(self.on_port_closed(node, image)),
             ClusterEvent::ForeignMember(member) => {
-                self.on_foreign_member(now, member);
+                self.on_foreign_member(now, member, image);
                 Ok(Vec::new())
             }
             ClusterEvent::Tick => {
                 self.call_absent(image);
+                self.tick_addresses(now);
                 Ok(self.check_members_and_renew_lease(image))
             }
-        }
+        }?;
+        self.drain_addresses(image, &mut effects);
+        Ok(effects)
     }
 
     /// Runs two periodic duties:
@@ -454,12 +493,21 @@ impl ClusterDriver {
             TaskResult::Dialed { from, node, shard, stream } => {
                 Ok(vec![streams::on_dialed(from, node, shard, stream)])
             }
-            TaskResult::Announced(answer) => match (answer, &self.state) {
-                (JoinAnswer::Refused(why), ClusterPhase::Running(running)) => {
-                    Err(NodeError::Forming(forming::Fatal::Refused { cluster: running.cluster, why }))
+            TaskResult::Announced(answer) => {
+                let ClusterPhase::Running(running) = &mut self.state else { return Ok(Vec::new()) };
+                if let Some(JoinAnswer::Refused(why)) = answer {
+                    return Err(NodeError::Forming(forming::Fatal::Refused {
+                        cluster: running.cluster,
+                        why,
+                    }));
                 }
-                _ => Ok(Vec::new()),
-            },
+                running.addresses.handle_announced(now, matches!(answer, Some(JoinAnswer::Welcome { .. })));
+                Ok(Vec::new())
+            }
+            TaskResult::Visited { at, found } => {
+                self.on_visited(now, &at, found.map(|found| *found));
+                Ok(Vec::new())
+            }
             TaskResult::RollCallEnded { at, answered_as } => {
                 if let ClusterPhase::Running(running) = &mut self.state {
                     running.roll_call.handle_call_ended(&at, answered_as);
@@ -540,7 +588,8 @@ impl ClusterDriver {
         let started = match &self.peers {
             Some(peers) => {
                 peers.set_cluster(cluster);
-                for founder in founders.members() {
+                // A log that is not new has the present addresses.
+                for founder in founders.members().iter().filter(|_| is_new) {
                     peers.set_peer(founder.node, founder.at.clone());
                 }
                 Raft::start(config, storage, peers.clone()).await
@@ -578,6 +627,15 @@ impl ClusterDriver {
             raft.clone(),
             self.result_sender.clone(),
         );
+        let mut log = members.log_state();
+        match (&self.peers, &self.drill) {
+            (Some(peers), Some(drill)) => peers.avoid(drill.avoided(&log, &self.member.at, &self.seeds)?),
+            (Some(_), None) => {}
+            // A standalone node has no address, whatever it once had.
+            (None, _) => log.members.clear(),
+        }
+        let me = Process { node: self.member.node, disk: self.member.disk, incarnation, run: Some(self.run) };
+        let addresses = AddressBook::new(me, self.member.at.clone(), &self.seeds, &log);
         let gossip = gossip
             .map(|setup| GossipDriver::start(setup, self.member.node, incarnation, cluster, &self.seeds));
         let gossip = gossip.transpose()?;
@@ -589,6 +647,8 @@ impl ClusterDriver {
             cluster,
             founders,
             members,
+            addresses,
+            copies_logged: LogLimit::default(),
             tick,
             gossip,
             leases,
@@ -596,7 +656,12 @@ impl ClusterDriver {
             other_clusters: OtherClusters::default(),
         };
         self.state = ClusterPhase::Running(Box::new(running));
-        self.announce();
+        // No call waits yet, so nothing looks at the image.
+        self.drain_addresses(&Image::default(), &mut effects);
+        if let Some(why) = self.why_mistaken() {
+            highwater_base::error!("{why}");
+            effects.push(ClusterEffect::FoundedByMistake(true));
+        }
         Ok(effects)
     }
 
@@ -658,14 +723,16 @@ impl ClusterDriver {
         Ok(effects)
     }
 
-    /// Updates the addresses of the Raft members. On the leader, also checks whether the membership should change.
+    /// Updates the disks of the Raft members. On the leader, also checks whether the membership should change.
     fn check_members(&mut self, image: &Image) -> Vec<ClusterEffect> {
         let ClusterPhase::Running(running) = &mut self.state else { return Vec::new() };
         if let Some(gossip) = &mut running.gossip {
-            gossip.add_seeds_from(image);
+            gossip.add_seeds(running.addresses.partners().cloned().collect());
             gossip.check_keys();
         }
-        let Some(peers) = &self.peers else { return Vec::new() };
+        let Some(peers) = self.peers.as_ref().filter(|_| running.addresses.is_member()) else {
+            return Vec::new();
+        };
         running.members.tell_peers(peers);
         running.members.handle(image, membership::Input::Look)
     }
@@ -724,6 +791,7 @@ impl ClusterDriver {
     /// Announces that this node has stopped, so that other nodes need not wait for failure detection.
     pub fn leave(&mut self) {
         if let ClusterPhase::Running(running) = &mut self.state
+            && running.addresses.may_gossip()
             && let Some(gossip) = &mut running.gossip
         {
             gossip.leave();

@@ -10,8 +10,8 @@ use highwater_base::task::spawn_local;
 use highwater_shards::time::Instant;
 
 use super::{ClusterDriver, ClusterPhase, TaskResult};
+use crate::control::forming::Absentee;
 use crate::control::forming::wire::{CALL_WHO, RollCallRequest, decode_roll_call, encode_roll_call};
-use crate::control::forming::{Absentee, OtherCluster};
 use crate::metadata::image::Image;
 use crate::net::Incoming;
 use crate::net::peers::ForeignMember;
@@ -47,7 +47,7 @@ impl ClusterDriver {
         }
     }
 
-    pub(super) fn on_foreign_member(&mut self, now: Instant, member: ForeignMember) {
+    pub(super) fn on_foreign_member(&mut self, now: Instant, member: ForeignMember, image: &Image) {
         let ForeignMember { node, cluster, host, .. } = member;
         match &mut self.state {
             ClusterPhase::Forming { forming, .. } => forming.handle_member_call(now, node, cluster, None),
@@ -59,13 +59,9 @@ impl ClusterDriver {
                         running.cluster
                     );
                 }
+                self.send_roster(node, image);
             }
             _ => {}
         }
-    }
-
-    pub fn other_clusters(&self, now: Instant) -> Vec<OtherCluster> {
-        let ClusterPhase::Running(running) = &self.state else { return Vec::new() };
-        running.other_clusters.list(now)
     }
 }

@@ -103,6 +103,7 @@ impl MirrorHandle {
             commands.downgrade(),
             images.clone(),
         );
+        let is_drill = super::drill::Drill::of(&config.storage.data_dir).is_some();
         let has_sources = folder.is_some();
         let start: Start = Box::new(move || {
             let ((shards, inbox), (asks, asked)) = (side_thread::enter(&gates), mpsc::channel(16));
@@ -114,7 +115,7 @@ impl MirrorHandle {
                 let (connections, (pending, count)) =
                     (Connections::new(folder, commands.clone()), Default::default());
                 let mirrors = NodeMirrors::new(
-                    MirrorIo { connections, shards, pending, count, commands, images: own_images },
+                    MirrorIo { connections, shards, pending, count, commands, images: own_images, is_drill },
                     settings,
                 );
                 LocalSet::new().block_on(&runtime, serve(mirrors, inbox, asked));
@@ -167,6 +168,7 @@ async fn carry_out(
 
 struct MirrorIo {
     connections: Connections,
+    is_drill: bool,
     shards: Vec<Visitor>,
     pending: RefCell<BTreeMap<Token, oneshot::Sender<Answer>>>,
     count: Cell<u64>,
@@ -195,6 +197,9 @@ impl World for MirrorIo {
     where
         C: Call<Response: Send> + Send + 'static,
     {
+        if self.is_drill && matches!(peer, Peer::Source { .. }) {
+            return Err("this cluster is a drill, so its mirrors are paused".into());
+        }
         let (oldest, newest) = versions.into_inner();
         let answer = self
             .connections

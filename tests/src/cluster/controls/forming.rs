@@ -12,22 +12,12 @@ use highwater::control::membership::{Action, Admission, MembershipManager, VACAN
 use highwater::metadata::image::Endpoint;
 use highwater_shards::time::Instant;
 
-use super::ControlPlanes;
-use super::harness::cluster_address;
 use super::members::{MemberEvent, NodeRole, schedule};
+use super::{ControlPlanes, PlaneNode};
 use crate::checkers::{CheckResult, ONE_CLUSTER, broken};
 use crate::cluster::plane::ClusterCx;
 use crate::cluster::{index_of, node_id};
 use crate::world::Intervention;
-
-fn seeds(cx: &ClusterCx<'_>) -> Vec<Endpoint> {
-    let users = cx.config.users.as_ref().expect("only such runs form their cluster");
-    (0..users.seeds).map(|node| cluster_address(node_id(node))).collect()
-}
-
-fn node_at(at: &Endpoint, cx: &ClusterCx<'_>) -> usize {
-    (0..cx.config.nodes).find(|&node| cluster_address(node_id(node)) == *at).expect("a node has the address")
-}
 
 fn can_call(from: usize, to: usize, cx: &ClusterCx<'_>) -> bool {
     cx.net.runs(to, cx.now) && cx.net.is_open(from, to) && cx.net.is_open(to, from)
@@ -37,9 +27,22 @@ fn send(node: usize, event: MemberEvent, cx: &mut ClusterCx<'_>) {
     schedule(node, cx.rng.tailed(&cx.config.net), event, cx);
 }
 
+fn node_at(at: &Endpoint, nodes: &[PlaneNode]) -> Option<usize> {
+    nodes.iter().position(|node| node.host.address == *at)
+}
+
 impl ControlPlanes {
+    pub(super) fn seeds(&self, cx: &ClusterCx<'_>) -> Vec<Endpoint> {
+        let users = cx.config.users.as_ref().expect("only such runs form their cluster");
+        self.members[..users.seeds].iter().map(|seed| seed.host.address.clone()).collect()
+    }
+
     fn member(&self, node: usize) -> Member {
-        Member { node: node_id(node), disk: self.members[node].host.disk, at: cluster_address(node_id(node)) }
+        Member {
+            node: node_id(node),
+            disk: self.members[node].host.disk,
+            at: self.members[node].host.address.clone(),
+        }
     }
 
     /// Whether the members refuse the node's connections, because they know it with another disk.
@@ -54,7 +57,7 @@ impl ControlPlanes {
             self.enter_cluster(node, cx);
             return Ok(());
         }
-        let config = FormingConfig { member: self.member(node), seeds: seeds(cx), seed: cx.rng.draw() };
+        let config = FormingConfig { member: self.member(node), seeds: self.seeds(cx), seed: cx.rng.draw() };
         let forming = Box::new(Forming::new(config));
         self.log().roles.insert(node, NodeRole::Forming { forming, timer: None });
         self.form(node, cx, |forming, clock| forming.handle(clock, Input::Timeout))
@@ -62,11 +65,14 @@ impl ControlPlanes {
 
     fn enter_cluster(&mut self, node: usize, cx: &mut ClusterCx<'_>) {
         let me = self.member(node);
-        let roll = RollCall::new(&me, &seeds(cx));
+        let roll = RollCall::new(&me, &self.seeds(cx));
         let roster = Box::new(MembershipManager::new(me, None, self.patience));
         self.log().formed.insert(node);
         self.log().roles.insert(node, NodeRole::Formed { roster, roll });
         schedule(node, Duration::ZERO, MemberEvent::CallRoll, cx);
+        if self.hosts.is_some() {
+            self.start_process((node, false), cx);
+        }
         self.follow_log(node, cx);
     }
 
@@ -90,7 +96,14 @@ impl ControlPlanes {
         for output in Vec::from_iter(std::iter::from_fn(|| forming.poll_output())) {
             cx.judge.tell(|| format!("node {} is in no cluster: {output:?}", node_id(node)));
             match output {
-                Output::Ask { call, seed } => send(node, MemberEvent::Ask(call, node_at(&seed, cx)), cx),
+                Output::Ask { call, seed } => send(
+                    node,
+                    MemberEvent::Ask(
+                        call,
+                        node_at(&seed, &self.members).expect("no seed moves before the founding"),
+                    ),
+                    cx,
+                ),
                 Output::Join { call, node: to, .. } => send(node, MemberEvent::Join(call, index_of(to)), cx),
                 Output::Found { cluster, founders } => self.on_found(node, cluster, founders, cx)?,
                 Output::Joined { .. } => self.enter_cluster(node, cx),
@@ -162,7 +175,11 @@ impl ControlPlanes {
             Some(NodeRole::Formed { .. }) => {
                 let (cluster, founders) = log.cluster.clone().expect("a node is in it");
                 let standing = FormationState::Formed { cluster, founders };
-                IdentityQueryResult::Who(Box::new(NodeIdentityReport { member, seeds: seeds(cx), standing }))
+                IdentityQueryResult::Who(Box::new(NodeIdentityReport {
+                    member,
+                    seeds: self.seeds(cx),
+                    standing,
+                }))
             }
         };
         send(node, MemberEvent::Form(Input::Heard { call, from: Ok(vec![heard]) }), cx);
@@ -217,12 +234,12 @@ impl ControlPlanes {
         for absentee in
             roll.poll_calls(self.members[node].host.control.as_ref().expect("it is up").image(), context)
         {
-            let to = Some(node_at(&absentee.at, cx)).filter(|&to| can_call(node, to, cx));
+            let to = node_at(&absentee.at, &self.members).filter(|&to| can_call(node, to, cx));
             roll.handle_call_ended(&absentee.at, to.filter(|to| log.formed.contains(to)).map(node_id));
             reached.extend(to);
         }
         for to in reached {
-            let at = (!self.has_other_disk(to)).then(|| cluster_address(node_id(node)));
+            let at = (!self.has_other_disk(to)).then(|| self.members[node].host.address.clone());
             self.form(to, cx, |forming, clock| {
                 forming.handle_member_call(clock, node_id(node), cluster, at)
             })?;

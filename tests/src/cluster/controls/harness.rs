@@ -22,6 +22,7 @@ use crate::checkers::{Violation, broken};
 pub struct ControlHarness {
     pub id: NodeId,
     pub rack: Option<String>,
+    pub address: Endpoint,
     /// Number of the node's incarnation, which grows with each start.
     pub incarnation: u32,
     pub disk: DiskId,
@@ -79,10 +80,6 @@ pub struct HarnessSettings {
 }
 
 /// Returns the address at which other nodes reach the node.
-pub fn cluster_address(node: NodeId) -> Endpoint {
-    Endpoint { host: format!("node-{node}"), port: 9093 }
-}
-
 /// Ids of disks with different partition logs differ in their upper half.
 fn first_disk(node: NodeId) -> DiskId {
     DiskId(u128::from(node.0) << 64)
@@ -93,6 +90,7 @@ impl ControlHarness {
         Self {
             id,
             rack: None,
+            address: Endpoint { host: format!("node-{id}"), port: 9093 },
             incarnation: 0,
             disk: first_disk(id),
             control: None,
@@ -125,7 +123,7 @@ impl ControlHarness {
             incarnation: Incarnation(u64::from(self.incarnation)),
             disk: self.disk,
             client: Endpoint { host: format!("node-{}", self.id), port: 9092 },
-            cluster: cluster_address(self.id),
+            cluster: self.address.clone(),
             rack: self.rack.clone(),
             clean_stop: self.clean,
             feature_level: settings.feature_level,

@@ -19,7 +19,9 @@ impl ControlPlanes {
 
     /// Whether the node takes part in the metadata log, and its leader reaches it.
     pub(super) fn is_reached(&self, node: usize, cx: &ClusterCx<'_>) -> bool {
-        is_linked(node, cx) && self.takes_part(node)
+        let is_heard =
+            self.hosts.as_ref().zip(self.oracle.leader).is_none_or(|(hosts, by)| hosts.is_heard(by, node));
+        is_linked(node, cx) && self.takes_part(node) && is_heard
     }
 
     /// Returns the voters that are reached, or none if they are no majority.
@@ -59,6 +61,7 @@ impl ControlPlanes {
     }
 
     pub(super) fn on_tick(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
+        self.step_hosts(cx)?;
         self.is_idle = self.is_healing
             && self.oracle.leader.is_some()
             && (0..self.members.len()).all(|node| is_linked(node, cx) && !self.members[node].host.stopping)

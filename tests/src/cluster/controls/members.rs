@@ -124,7 +124,17 @@ impl ControlPlanes {
         cx: &ClusterCx<'_>,
         call: impl FnOnce(&mut MembershipManager, MembershipContext<'_>) -> T,
     ) -> T {
+        let state = self.log_state(cx);
         let log = self.membership.as_mut().expect("the run has a real membership");
+        let Some(NodeRole::Formed { roster, .. }) = log.roles.get_mut(&node) else {
+            unreachable!("only a member that runs has a roster")
+        };
+        let image = self.members[node].host.control.as_ref().expect("it is up").image();
+        call(roster, MembershipContext { now: cx.net.clock(node, cx.now), log: &state, image })
+    }
+
+    pub(super) fn log_state(&self, cx: &ClusterCx<'_>) -> LogState {
+        let log = self.membership.as_ref().expect("the run has a real membership");
         let seen = |(&id, member): (&NodeId, &Member)| {
             let (of, has_answered) = (&self.members[index_of(id)], log.answered.contains(&id));
             let member = LogMember {
@@ -136,17 +146,12 @@ impl ControlPlanes {
             };
             (id, member)
         };
-        let state = LogState {
+        LogState {
             term: self.oracle.term,
             leader: self.oracle.leader.map(node_id),
             members: log.members.iter().map(seen).collect(),
             ..LogState::default()
-        };
-        let Some(NodeRole::Formed { roster, .. }) = log.roles.get_mut(&node) else {
-            unreachable!("only a member that runs has a roster")
-        };
-        let image = self.members[node].host.control.as_ref().expect("it is up").image();
-        call(roster, MembershipContext { now: cx.net.clock(node, cx.now), log: &state, image })
+        }
     }
 
     pub(super) fn drain_roster(&mut self, node: usize, cx: &mut ClusterCx<'_>) -> CheckResult {

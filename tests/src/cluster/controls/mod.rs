@@ -6,6 +6,7 @@
 //!
 //! All nodes vote, except in a users' cluster. There the nodes' own state machines found the cluster and choose its voters.
 
+mod addresses;
 mod admin;
 mod balancers;
 mod forming;
@@ -88,6 +89,8 @@ pub struct ControlPlanes {
     /// `None` if all nodes are voters from the start.
     membership: Option<LogMembership>,
     plot: Option<PlotState>,
+    /// `None` if addresses never change, and no disk exists twice.
+    hosts: Option<addresses::Hosts>,
     /// Number of entries of the metadata log that the checkers have seen.
     entries_checked: usize,
 }

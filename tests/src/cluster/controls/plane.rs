@@ -68,6 +68,11 @@ impl Plane<SimWire> for ControlPlanes {
             admin: config.administers.then(|| AdminWorkload::new(config)),
             membership: config.users.as_ref().map(|_| LogMembership::default()),
             plot: config.users.as_ref().map(PlotState::new),
+            hosts: config
+                .users
+                .as_ref()
+                .filter(|users| users.plot == crate::cluster::users::Plot::Hosts)
+                .map(|_| Default::default()),
             entries_checked: 0,
         }
     }
@@ -154,6 +159,7 @@ impl Plane<SimWire> for ControlPlanes {
     fn down(&mut self, node: usize) {
         self.members[node].host.end();
         self.handoffs.on_down(node);
+        self.hosts.iter_mut().for_each(|hosts| hosts.end(node));
         self.admin.iter_mut().for_each(|admin| admin.on_down(node));
         self.membership.iter_mut().for_each(|log| drop(log.roles.remove(&node)));
         self.apps.iter().for_each(|apps| apps.on_down(node));
@@ -408,6 +414,9 @@ impl Plane<SimWire> for ControlPlanes {
             counts.tiered_topics = u64::from(self.oracle.newest().topic(plot::TIERED).is_some());
         }
         counts.rewound_batches_refused = self.transactions.rewound_batches_refused;
+        if let Some(hosts) = &self.hosts {
+            (counts.addresses_changed, counts.calls_of_copies_refused) = (hosts.moves, hosts.copies_refused);
+        }
         counts.handovers = self.handovers;
         counts.controllers_replaced = self.controllers_replaced;
         counts.handoffs = self.handoffs.done;

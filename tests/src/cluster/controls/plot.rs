@@ -172,6 +172,11 @@ impl ControlPlanes {
                 self.power_on(node, true, cx);
             }
             OperatorStep::PowerOff(nodes) => self.power_off(nodes, cx),
+            OperatorStep::Renumber { nodes, swaps } => self.renumber(&nodes, swaps, cx),
+            OperatorStep::StartCopies(nodes) => {
+                nodes.into_iter().for_each(|node| self.start_process((node, true), cx))
+            }
+            OperatorStep::EndCopies => self.host_processes().end_copies(),
             OperatorStep::PowerOffZone => {
                 let zone = |first: usize| Vec::from_iter((first..cx.config.nodes).step_by(3));
                 let zones = (0..3).filter(|&first| cx.net.node(first).up).map(zone);
@@ -321,7 +326,7 @@ impl ControlPlanes {
             return Some(format!("node {node} is not as its power switch has it"));
         }
         let is_short = self.members.len() >= 3 && plot.absent.is_empty() && log.voters.len() < 3;
-        is_short.then(|| format!("only {:?} vote", log.voters))
+        is_short.then(|| format!("only {:?} vote", log.voters)).or_else(|| self.why_addresses_unsettled())
     }
 
     /// Describes the step that the operator waits at, or a replica that lacks the settings on which the files agree.

@@ -212,6 +212,7 @@ impl Machine for Echo {
                 | FromControl::Placed(..)
                 | FromControl::Op { .. }
                 | FromControl::CatchUpLimit(_)
+                | FromControl::FoundedByMistake(_)
                 | FromControl::Verified { .. }
                 | FromControl::Lease { .. },
             ) => unreachable!("no test tells it so"),

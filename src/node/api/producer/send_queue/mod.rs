@@ -419,6 +419,7 @@ impl PartitionSendQueue {
             | E::NotEnoughReplicasAfterAppend
             | E::TimedOut
             | E::StorageFull
+            | E::FoundedByMistake
             | E::Overloaded => (self.retries_at, self.last_error) = (now + RETRY, Some(error)),
             E::OutOfOrderSequence if !is_bound && self.identity.is_some() => {
                 self.retries_at = if self.sequence_of_first() == Some(0) { now + RETRY } else { now };

@@ -1,4 +1,4 @@
-//! The routes that change the cluster: `POST /cluster/join`, `/cluster/remove`, `/cluster/replace`,
+//! The routes that change the cluster: `POST /cluster/join`, `/cluster/keep`, `/cluster/remove`, `/cluster/replace`,
 //! `/cluster/transfer-leader`.
 //!
 //! These routes run on the control core's thread. They serve only clients on this host and logged-in superusers. They
@@ -7,6 +7,7 @@
 //! | route | body | effect |
 //! |---|---|---|
 //! | `/cluster/join` | `{"through": "host:port"}` | joins the cluster of that node, if this node has none yet |
+//! | `/cluster/keep` | `{}` | lets a cluster that was founded by mistake take records again |
 //! | `/cluster/remove` | `{"node": 3}` | removes the node; repeat until `/cluster` no longer lists the node |
 //! | `/cluster/replace` | `{"node": 3}` | lets a dead node whose disk was lost come back with an empty disk |
 //! | `/cluster/transfer-leader` | `{"to": 2}` or `{}` | makes that voter, or any other one, the metadata leader |
@@ -65,16 +66,27 @@ struct TransferBody {
 
 /// Whether [`change`] handles requests for this path.
 pub(super) fn is_change(path: &str) -> bool {
-    matches!(path, "/cluster/join" | "/cluster/remove" | "/cluster/replace" | "/cluster/transfer-leader")
+    matches!(
+        path,
+        "/cluster/join"
+            | "/cluster/keep"
+            | "/cluster/remove"
+            | "/cluster/replace"
+            | "/cluster/transfer-leader"
+    )
 }
 
 /// Carries out the requested change, or responds with the reason for refusing it.
 pub(super) async fn change(path: &str, body: &[u8], commands: &mpsc::Sender<Command>) -> RouteResponse {
-    let change = match parse(path, body) {
-        Ok(change) => change,
-        Err(why) => return refused(StatusCode::BAD_REQUEST, &why),
+    let changed = if path == "/cluster/keep" {
+        ask(commands, |reply| Command::KeepCluster { reply }).await
+    } else {
+        match parse(path, body) {
+            Ok(change) => ask(commands, |reply| Command::Cluster { change, reply }).await,
+            Err(why) => return refused(StatusCode::BAD_REQUEST, &why),
+        }
     };
-    match ask(commands, |reply| Command::Cluster { change, reply }).await {
+    match changed {
         Some(changed) => answer(&changed),
         None => answer(&Err(MembershipChangeError::not_now("the node is stopping"))),
     }

@@ -282,8 +282,8 @@ async fn answer(
         "/readyz" => readiness(&snapshot),
         "/members" => typed(StatusCode::OK, "application/json", members::render(&snapshot)),
         _ => {
-            let others = ask(commands, |reply| Command::OtherClusters { reply }).await.unwrap_or_default();
-            typed(StatusCode::OK, "application/json", cluster(&snapshot, &others))
+            let identity = ask(commands, |reply| Command::Identity { reply }).await.unwrap_or_default();
+            typed(StatusCode::OK, "application/json", cluster(&snapshot, &identity))
         }
     }
 }
@@ -334,7 +334,7 @@ fn health(snapshot: &Snapshot) -> RouteResponse {
     text(StatusCode::SERVICE_UNAVAILABLE, words)
 }
 
-fn cluster(snapshot: &Snapshot, other_clusters: &[crate::control::forming::OtherCluster]) -> String {
+fn cluster(snapshot: &Snapshot, identity: &crate::runtime::cluster::IdentityReport) -> String {
     let image = &snapshot.image;
     let node = |node: &Arc<crate::metadata::image::NodeInfo>| {
         serde_json::json!({
@@ -389,7 +389,10 @@ fn cluster(snapshot: &Snapshot, other_clusters: &[crate::control::forming::Other
     let summary = serde_json::json!({
         "node": snapshot.raft.as_ref().map(|(status, _)| status.node),
         "forming": snapshot.forming,
-        "other_clusters": other_clusters,
+        "other_clusters": identity.other_clusters,
+        "refusal": identity.refusal,
+        "copies": identity.copies,
+        "warnings": identity.warnings,
         "members": members.unwrap_or_default(),
         "cluster_id": &*image.cluster_id,
         "revision": image.revision.0,

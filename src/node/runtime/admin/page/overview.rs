@@ -9,16 +9,16 @@ use tokio::time::Instant;
 
 use super::problems::floor::floor_problem;
 use super::problems::io_backend::fallback_problem;
-use super::problems::other_cluster::other_cluster_problem;
+use super::problems::other_cluster::identity_problems;
 use super::problems::{AddressFlags, ClusterProblem, DiagnosisInput, NodeCondition, NodeRow};
 use super::query::{CoreFigures, NodeFigures, PageQuery};
 use super::{AdminPage, NodeAnswers, off_core};
-use crate::control::forming::OtherCluster;
 use crate::control::outages::outages;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{DiskId, Image, NodeInfo};
 use crate::net::CallError;
 use crate::runtime::admin::damage::DamageSurvey;
+use crate::runtime::cluster::IdentityReport;
 use crate::runtime::mismatches::named;
 use crate::runtime::{Command, Snapshot};
 
@@ -34,7 +34,7 @@ impl AdminPage {
             return Some(json.clone());
         }
         let snapshot = self.local.command(|reply| Command::Snapshot { reply }).await?;
-        let other_clusters = self.local.command(|reply| Command::OtherClusters { reply }).await?;
+        let identity = self.local.command(|reply| Command::Identity { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
         let queries = snapshot.image.nodes.keys().map(|node| (*node, PageQuery::Node)).collect();
         let (answers, damage, set_aside, io, space, bucket, mirrors, hosts) = tokio::join!(
@@ -56,7 +56,7 @@ impl AdminPage {
                 &snapshot,
                 &answers,
                 (&survey, [bucket, floor], fallback_problem(&io.decode().0)),
-                (&other_clusters, &hosts, mirrors),
+                (&identity, &hosts, mirrors),
                 &addresses,
                 is_brief,
             )
@@ -102,7 +102,7 @@ fn render(
     snapshot: &Snapshot,
     answers: &NodeAnswers,
     (survey, of_storage, fallback): (&DamageSurvey, [Option<ClusterProblem>; 2], Option<ClusterProblem>),
-    (other_clusters, critical_hosts, mirrors): (&[OtherCluster], &[Vec<NodeId>], MirrorOverview),
+    (identity, critical_hosts, mirrors): (&IdentityReport, &[Vec<NodeId>], MirrorOverview),
     addresses: &AddressFlags,
     is_brief: bool,
 ) -> String {
@@ -117,7 +117,7 @@ fn render(
         addresses,
     };
     let (health, mut problems) = facts.diagnose(of_storage.into_iter().flatten().chain(mirrors.problems));
-    problems.splice(..0, other_clusters.iter().map(other_cluster_problem));
+    problems.splice(..0, identity_problems(identity));
     let voters = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect_tree();
     let outages = outages(image, &voters);
     problems.extend(facts.rack_problem(&outages));

@@ -21,7 +21,7 @@ use self::keys::{KeyFile, NumberedSecret};
 use crate::config::{self, HostPort};
 use crate::control::forming::ClusterId;
 use crate::control::liveness::{GossipStateChange, Hint};
-use crate::metadata::image::{Endpoint, Image, Incarnation};
+use crate::metadata::image::{Endpoint, Incarnation};
 use crate::net::auth::Secret;
 use crate::runtime::NodeError;
 use crate::runtime::swim::{GossipPort, Swim};
@@ -251,17 +251,16 @@ impl GossipDriver {
         }
     }
 
-    /// Adds all nodes in the cluster metadata to the gossip seeds. Gossip can then find the cluster even if no
+    /// Adds these members' addresses to the gossip seeds. Gossip can then find the cluster even if no
     /// configured seed is a member.
-    pub fn add_seeds_from(&mut self, image: &Image) {
+    pub fn add_seeds(&mut self, nodes: Vec<Endpoint>) {
         let GossipPhase::Running(swim) = &mut self.state else { return };
-        let known = || image.nodes.values().map(|node| &node.cluster);
-        if known().eq(&self.nodes) {
+        if nodes == self.nodes {
             return;
         }
-        self.nodes = known().cloned().collect();
+        self.nodes = nodes;
         let mut all = self.seeds.clone();
-        for node in self.nodes.iter().filter(|node| !node.host.is_empty()) {
+        for node in &self.nodes {
             let at = HostPort { host: node.host.clone(), port: self.port.unwrap_or(node.port) };
             if !all.contains(&at) {
                 all.push(at);

@@ -117,6 +117,7 @@ impl Node {
                 images: tokio::sync::watch::channel(Arc::default()).1,
                 commands: tokio::sync::mpsc::channel(1).0.downgrade(),
             },
+            data_dir: root.clone(),
             shards: SHARDS,
             seed: u64::from(id),
         };
@@ -157,11 +158,17 @@ impl Node {
     /// Waits for the next event about streams and handles it. Other events are ignored.
     async fn step(&mut self, image: &Image) {
         loop {
-            if let RaftOrClusterEvent::Cluster(event) = self.cluster.next(|| Instant::ZERO).await
-                && let ClusterEvent::Stream(_) | ClusterEvent::TaskResult(TaskResult::Dialed { .. }) = event
-            {
-                let effects = self.cluster.handle(Instant::ZERO, event, image).unwrap();
-                return self.hand_over(effects);
+            let RaftOrClusterEvent::Cluster(event) = self.cluster.next(|| Instant::ZERO).await else {
+                continue;
+            };
+            match event {
+                // These nodes have no metadata log, which would give them addresses to judge by.
+                ClusterEvent::Applicant(applicant) => self.cluster.peers.as_ref().unwrap().admit(applicant),
+                ClusterEvent::Stream(_) | ClusterEvent::TaskResult(TaskResult::Dialed { .. }) => {
+                    let effects = self.cluster.handle(Instant::ZERO, event, image).unwrap();
+                    return self.hand_over(effects);
+                }
+                _ => {}
             }
             tokio::task::yield_now().await;
         }
