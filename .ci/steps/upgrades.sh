@@ -27,4 +27,5 @@ upgrade() {
     4281d30 | d425cae) ;;
     *) script 900 membership/mixed.py "$built/highwater" --from "$old/highwater" ;;
   esac
+  [ "$1" != 412f3175 ] || script 900 membership/restore_manual.py "$built/highwater" --from "$old/highwater"
 }

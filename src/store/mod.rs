@@ -19,6 +19,7 @@
 //! | `owner` and `restored`, which may be missing | 1 | 27e0fc0, ac2ceb5 |
 //! | `from-kafka`, an empty file that may be missing | 1 | bd18c05 |
 //! | `from-kafka` with the text `2`, which older releases take for the empty file | 2 | a72201e |
+//! | `drill`, `founded-by-mistake`, `mounts` and `*/mounted`, which may be missing | 1 | 73acfd7 |
 //! | snapshots of an embedding application's state (`residents/*`) | 1 | 17d335f |
 //! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
 //! | entries and snapshots of services, as records of their topics | 1 | 6df5d52 |
