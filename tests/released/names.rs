@@ -41,3 +41,8 @@ mod release_8d684e0f {
     use super::any;
     include!("8d684e0f/names.rs");
 }
+
+mod release_412f3175 {
+    use super::any;
+    include!("412f3175/names.rs");
+}
