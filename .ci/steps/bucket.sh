@@ -22,6 +22,7 @@ bucket_faults() {
 # Emulators of Azure and Google, and MinIO with Object Lock and TLS.
 bucket_stores() {
   local emulators=$target/emulators
+  need curl curl
   install_minio
   [ -x "$emulators/node_modules/.bin/azurite-blob" ] || npm install --prefix "$emulators" azurite@3.35.0
   [ -x "$emulators/bin/fake-gcs-server" ] || GOBIN=$emulators/bin go install github.com/fsouza/fake-gcs-server@v1.56.1

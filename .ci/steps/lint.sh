@@ -1,16 +1,17 @@
 # Checks of the sources, which run nothing of the product.
 
-# Prints the manifests of the tests that are workspaces of their own.
-other_workspaces() {
-  git grep -lx '\[workspace\]' -- 'tests/*Cargo.toml'
+# Runs the cargo command $1 for each test that is a workspace of its own.
+in_other_workspaces() {
+  local manifest manifests
+  manifests=$(git grep -l '^\[workspace\]$' -- 'tests/*Cargo.toml')
+  for manifest in $manifests; do cargo "$1" --manifest-path "$manifest" "${@:2}"; done
 }
 
 lint() {
-  local manifest
   case $1 in
     format)
       cargo fmt --all --check
-      for manifest in $(other_workspaces); do cargo fmt --manifest-path "$manifest" --check; done
+      in_other_workspaces fmt --check
       ;;
     clippy)
       cargo clippy --locked --workspace --keep-going --all-targets -- -D warnings
@@ -29,8 +30,7 @@ lint() {
 
 # Clippy for those workspaces, which have to check all their libraries anew.
 other_clippy() {
-  local manifest
-  for manifest in $(other_workspaces); do cargo clippy --locked --manifest-path "$manifest" --all-targets -- -D warnings; done
+  in_other_workspaces clippy --locked --all-targets -- -D warnings
 }
 
 script_tests() {

@@ -3,6 +3,7 @@
 import fcntl
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 import unittest
@@ -39,6 +40,11 @@ class Repository(unittest.TestCase):
             self.assertCountEqual((self.root / "target/ran").read_text().split(), ran.split())
         return done.stdout + done.stderr
 
+    def check_nothing_outlives(self):
+        with (self.root / "target/lock").open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        self.assertFalse((self.root / "target/outlived").exists())
+
     def commit(self, flags=""):
         self.call("git add .")
         self.call(f"git -c user.name=test -c user.email=test@example.invalid commit -m change {flags}")
@@ -57,6 +63,21 @@ class Run(Repository):
         self.call(".ci/run lint b", ran="lint b:1 b:2")
         self.call(".ci/run lint c", 2, ran="")
 
+    def test_an_interrupted_run_ends_its_processes(self):
+        self.write("target/start", "RUN=$$ exec .ci/run a")
+        self.write("target/a", 'exec 9> target/lock; flock 9; timeout 600 sh -c "kill $RUN; sleep 500; touch target/outlived"')
+        self.call("sh target/start", -signal.SIGTERM)
+        self.check_nothing_outlives()
+
+
+class Steps(Repository):
+    def test_clippy_checks_the_other_workspaces(self):
+        self.write("target/cargo", '#!/bin/sh\necho "$@"')
+        (self.root / "target/cargo").chmod(0o755)
+        env = os.environ | {"PATH": f"{self.root}/target:{ENV['PATH']}"}
+        output = subprocess.check_output([CI / "step", "other_clippy"], env=env, text=True)
+        self.assertIn("rskafka/Cargo.toml", output)
+
 
 class Release(Repository):
     def setUp(self):
@@ -66,9 +87,7 @@ class Release(Repository):
     def test_an_interrupted_run_ends_its_processes_and_goes_on_in_a_clone(self):
         self.write("target/b:2", 'exec 9> target/lock; flock 9; timeout 600 sh -c "kill $PPID; sleep 500; touch target/outlived"')
         self.assertIn("interrupted", self.call(".ci/release 600", 1, ran="a b:1 b:2"))
-        with (self.root / "target/lock").open() as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        self.assertFalse((self.root / "target/outlived").exists())
+        self.check_nothing_outlives()
         self.assertIn("MISSING b:2: not run", self.call(".ci/release --status", 1, ran=""))
         self.commit()
         self.call("git clone . target/clone")
@@ -131,6 +150,20 @@ class Release(Repository):
         self.assertIn("changed meanwhile", self.call(".ci/release 600", 1, ran="a"))
         self.assertIn("Cargo.toml", self.call(".ci/release 600", 1, ran=""))
         self.assertIn("3 of 3", self.call(".ci/release --status", 1))
+
+    def test_a_second_run_is_refused(self):
+        self.write("target/a", ".ci/release 600 b 2>&1 | grep 'another .ci/release' && .ci/release --status | grep MISSING")
+        self.call(".ci/release 600 a", ran="a")
+
+    def test_a_full_disk_does_not_block_the_next_run(self):
+        self.write("target/a", "ln -s /dev/full .ci/release.tsv.partial; false")
+        self.assertIn("cannot write", self.call(".ci/release 600", 1, ran="a"))
+        self.call(".ci/release 600 b", ran="b:1 b:2")
+
+    def test_a_shallow_clone_is_named(self):
+        self.commit()
+        self.call(f"git clone --depth 1 file://{self.root} target/clone")
+        self.assertIn("--unshallow", self.call("target/clone/.ci/release --status", 1))
 
     def test_bad_input_is_named(self):
         self.assertIn("called lint", self.call(".ci/release 600 lint", 1, ran=""))
