@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use highwater::api::{Compression, Delivery};
-use highwater::{Producer, Reason, Record, Start};
+use highwater::{Engine, ErrorKind, Outcome, Producer, Reason, Record, Start};
 
-use super::rig::{COMPACTED, HOUR, Way, command, connect, done, each_way, read, start};
+use super::rig::{COMPACTED, HOUR, Way, command, config, connect, done, each_way, read, start};
 use crate::node::{Home, wait_for};
 
 const CODECS: [Compression; 5] =
@@ -81,6 +81,34 @@ fn a_bad_timestamp_fails_alone_at_any_place_and_is_named() {
             }
         }
     });
+}
+
+#[test]
+fn a_record_for_a_partition_that_does_not_exist_fails_alone() {
+    each_way(1, |way| {
+        let (producer, values) = (way.producer().linger(HOUR).open().unwrap(), hundred());
+        let good = enqueue(&producer, &values);
+        let error = done(producer.publish(Record::new("astray").partition(7))).unwrap_err();
+        assert!(error.to_string().contains("no partition 7"), "{error}");
+        done(producer.flush()).unwrap_err();
+        check_stored(&way, good, &values);
+    });
+}
+
+#[test]
+fn the_records_of_a_producer_that_gets_no_id_fail() {
+    let home = Home::new("programs");
+    let mut config = config(&home);
+    (config.security.clients.acls, config.security.clients.allow_if_no_acl) = (true, true);
+    let engine = Engine::start(config).unwrap();
+    let remote = connect(&home);
+    let way = Way::new(&home, &engine, Some(&remote), "t", 1);
+    for rule in ["describe --topic t", "write --deny --topic *", "describe --cluster"] {
+        command(&format!("acl create --principal * --operation {rule} -b {}", home.client));
+    }
+    let error = done(way.producer().open().unwrap().publish(Record::new("x"))).unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Denied, Outcome::NotWritten));
+    assert!(error.to_string().contains("any topic"), "{error}");
 }
 
 #[test]

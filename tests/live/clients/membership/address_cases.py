@@ -100,8 +100,8 @@ def move(fleet, places, seeds, stopped):
     fleet.until("gossip at the new addresses", lambda: all(at in fleet.attempt("members") for at in places))
 
 
-def all_move(fleet):
-    places = free_addresses(3)
+def seeds_move(fleet, count):
+    places = addresses(fleet)[: 3 - count] + free_addresses(count)
     move(fleet, places, places, (1, 2, 3))
 
 
@@ -229,9 +229,10 @@ def early_hangup(fleet):
 DEFAULT = [
     ({}, {"copy/all": lambda fleet: copies_stay_out(fleet, (1, 2, 3), has_own_seeds=True)}),
     ({}, {"copy/one": lambda fleet: copies_stay_out(fleet, (2,), has_own_seeds=False)}),
-    ({}, {"move/all": all_move}),
+    ({}, {"move/all": lambda fleet: seeds_move(fleet, 3)}),
+    ({}, {"move/one_in_a_stop": lambda fleet: seeds_move(fleet, 1)}),
     # No seed names the new address, so the others first wait for that voter in vain.
-    ({"settings": SMALL | {"cluster.replication.election_wait_ms": 2000}}, {"move/one_in_a_stop": lambda fleet: one_moves(fleet, (1, 2, 3))}),
+    ({"settings": SMALL | {"cluster.replication.election_wait_ms": 2000}}, {"move/no_seed": lambda fleet: one_moves(fleet, (1, 2, 3))}),
     ({}, {"move/one": lambda fleet: one_moves(fleet, (3,))}),
     ({}, {"move/rotate": all_rotate}),
     ({"count": 5}, {"move/swap": two_swap}),
