@@ -1,9 +1,9 @@
 # Checks of the sources, which run nothing of the product.
 
-# Runs the cargo command $1 for each test that is a workspace of its own.
+# Runs the cargo command $1 for each test that is a workspace of its own. The guided fuzzer has its own script.
 in_other_workspaces() {
   local manifest manifests
-  manifests=$(git grep -l '^\[workspace\]$' -- 'tests/*Cargo.toml')
+  manifests=$(git grep -l '^\[workspace\]$' -- 'tests/*Cargo.toml' ':!tests/fuzz/guided')
   for manifest in $manifests; do cargo "$1" --manifest-path "$manifest" "${@:2}"; done
 }
 
@@ -22,7 +22,7 @@ lint() {
       # Steps and traps are called by name, which shellcheck takes for never (SC2317).
       shellcheck --exclude=SC2317 --external-sources --check-sourced .ci/step
       shellcheck --exclude=SC2317 .ci/{package,run,scripts,search} benches/aeron/run tests/live/*/*.sh tests/differential/*.sh \
-        tests/guest/*.sh tuning/*.sh tuning/debian/{*.sh,postinst,prerm}
+        tests/fuzz/guided/run tests/guest/*.sh tuning/*.sh tuning/debian/{*.sh,postinst,prerm}
       .ci/scripts "$target/linters"
       ;;
   esac
@@ -31,6 +31,7 @@ lint() {
 # Clippy for those workspaces, which have to check all their libraries anew.
 other_clippy() {
   in_other_workspaces clippy --locked --all-targets -- -D warnings
+  tests/fuzz/guided/run lint
 }
 
 script_tests() {
