@@ -42,6 +42,8 @@ struct Member {
     program: Rc<Program>,
     group: Group,
     owned: BTreeMap<u32, Option<u64>>,
+    /// What its last event has revoked. It has these partitions until it reads on, and can lose them meanwhile.
+    revoked: Vec<u32>,
 }
 
 impl Member {
@@ -55,23 +57,28 @@ impl Member {
             if is_impatient { builder.max_poll_interval(MS * env.pick(&[500, 2000])) } else { builder }
                 .join();
         let group = joined.inspect_err(|error| program.expect("a join", error, &[])).ok()?;
-        Some(Self { program: Rc::clone(program), group, owned: BTreeMap::new() })
+        Some(Self { program: Rc::clone(program), group, owned: BTreeMap::new(), revoked: Vec::new() })
     }
 
     /// Returns the next event if it comes soon, and checks it against the earlier ones.
     async fn glance(&mut self) -> Result<Option<GroupEvent>> {
-        let Self { program, group, owned } = self;
+        let Self { program, group, owned, revoked } = self;
         let event = program
             .glance(group.next())
             .await
             .transpose()
             .inspect_err(|error| program.expect("a member", error, &[]))?;
         event.iter().for_each(|event| program.env.tell(|| format!("a member of {program} gets {event:?}")));
+        let unreleased = if event.is_some() { std::mem::take(revoked) } else { Vec::new() };
         let is_sound = match &event {
             Some(GroupEvent::Assigned(new)) => {
                 new.iter().all(|partition| owned.insert(*partition, None).is_none())
             }
-            Some(GroupEvent::Revoked(old) | GroupEvent::Lost(old)) => {
+            Some(GroupEvent::Lost(old)) => old
+                .iter()
+                .all(|partition| owned.remove(partition).is_some() || unreleased.contains(partition)),
+            Some(GroupEvent::Revoked(old)) => {
+                revoked.clone_from(old);
                 old.iter().all(|partition| owned.remove(partition).is_some())
             }
             Some(GroupEvent::Records(records)) => {

@@ -206,10 +206,10 @@ impl Stream {
 
     async fn move_limit(&self) {
         let (env, topic) = (&self.env, self.env.partitions(self.kind.topic())[0].topic);
-        while env.has_faults.get() {
-            env.sleep(env.pace(12)).await;
-            let limit = env.pick(&[LOWEST_LIMIT, self.bytes_max]).to_string();
-            let changes = vec![set("max.message.bytes", &limit)];
+        // Only a batch that is under way at that moment is split, so the limit falls often.
+        for limit in [LOWEST_LIMIT, self.bytes_max].iter().cycle().take_while(|_| env.has_faults.get()) {
+            env.sleep(env.pace(60)).await;
+            let changes = vec![set("max.message.bytes", &limit.to_string())];
             env.commit(vec![Command::SetTopicConfig(vec![SetTopicConfig { topic, changes }])]).await;
         }
     }
