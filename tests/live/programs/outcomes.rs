@@ -91,7 +91,7 @@ fn a_record_for_a_partition_that_does_not_exist_fails_alone() {
         let error = done(producer.publish(Record::new("astray").partition(7))).unwrap_err();
         assert!(error.to_string().contains("no partition 7"), "{error}");
         done(producer.flush()).unwrap_err();
-        check_stored(&way, good, &values);
+        check_stored(way, good, &values);
     });
 }
 
@@ -135,5 +135,9 @@ fn a_job_that_waited_in_a_worker_does_not_come_after_its_leader_has_restarted() 
     assert_eq!(late[0].offset, 1);
     done(other.accept(&late)).unwrap();
     way.publish(0, "next");
+    engine.stop().unwrap();
+    let taken = stalled.take(1).wait_for(Duration::from_millis(500));
+    assert!(taken.is_none(), "no node can tell that the job is still this worker's: {taken:?}");
+    let _engine = start(&home);
     assert_eq!(done(stalled.take(1)).unwrap()[0].offset, 2, "the job came again after it was accepted");
 }

@@ -144,7 +144,7 @@ mod tests {
             Vec::from_iter(reports.map(|(tag, placed)| (tag, placed.unwrap().offset)))
         };
         assert_eq!(reports(&mut woken), []);
-        whole.split(vec![(0, Arc::clone(&first)), (2, Arc::clone(&second))], &mut woken);
+        whole.split(vec![(0, first.at(0)), (2, second.at(0))], &mut woken);
         second.end(Ok(20), &mut woken);
         assert_eq!(reports(&mut woken), [(2, 20), (3, 21)]);
         first.end(Ok(10), &mut woken);

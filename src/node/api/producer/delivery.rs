@@ -86,8 +86,8 @@ impl Woken {
 enum Fate {
     /// The offset of the batch's first record, or the error.
     Ended(Result<u64>),
-    /// The batches that have its records now, each with the index that its first record had.
-    Split(Vec<(u32, Arc<BatchTicket>)>),
+    /// Where its records are now: for each run of them, the index that the first one had, and that one's new ticket.
+    Split(Vec<(u32, RecordTicket)>),
 }
 
 impl BatchTicket {
@@ -101,11 +101,15 @@ impl BatchTicket {
         (self.partition, self.fate, self.interest) = (partition, OnceLock::new(), WaiterInterest::default());
     }
 
+    pub fn at(self: &Arc<Self>, index: u32) -> RecordTicket {
+        RecordTicket { batch: Arc::clone(self), index }
+    }
+
     pub fn end(&self, outcome: Result<u64>, woken: &mut Woken) {
         self.settle(Fate::Ended(outcome), woken);
     }
 
-    pub fn split(&self, parts: Vec<(u32, Arc<Self>)>, woken: &mut Woken) {
+    pub fn split(&self, parts: Vec<(u32, RecordTicket)>, woken: &mut Woken) {
         self.settle(Fate::Split(parts), woken);
     }
 
@@ -136,7 +140,7 @@ impl BatchTicket {
                 Some(Fate::Ended(Err(error))) => return (ticket, Some(Err(error.clone()))),
                 Some(Fate::Split(parts)) => {
                     let (first, part) = &parts[parts.partition_point(|(first, _)| *first <= index) - 1];
-                    (ticket, index) = (part, index - first);
+                    (ticket, index) = (&part.batch, part.index + index - first);
                 }
             }
         }
@@ -237,7 +241,9 @@ impl Delivery {
         while let Some(ticket) = next {
             outcome = outcome.and(Self::new(&ticket, 0).await.map(drop));
             if let Some(Fate::Split(parts)) = ticket.fate.get() {
-                left.extend(parts.iter().map(|(_, part)| Arc::clone(part)));
+                left.extend(
+                    parts.iter().filter(|(_, part)| part.index == 0).map(|(_, part)| Arc::clone(&part.batch)),
+                );
             }
             next = left.pop();
         }
@@ -312,7 +318,7 @@ mod tests {
         let [whole, first, second] = [(); 3].map(|()| BatchTicket::new(5, &hold));
         let mut early = RecordTicket { batch: Arc::clone(&whole), index: 3 }.into_published();
         assert!(early.wait_for(Duration::ZERO).is_none());
-        whole.split(vec![(0, first), (2, Arc::clone(&second))], &mut woken);
+        whole.split(vec![(0, first.at(0)), (2, second.at(0))], &mut woken);
         assert!(!woken.is_empty());
         let mut late = Delivery::new(&second, 0);
         assert!(late.wait_for(Duration::ZERO).is_none() && early.wait_for(Duration::ZERO).is_none());

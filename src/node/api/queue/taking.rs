@@ -89,8 +89,13 @@ impl LockedJobs {
     async fn look_up_epoch(&mut self, calls: &Arc<WorkerCalls>, take_began: Instant) {
         if calls.env.remote.is_some() && self.asked.at + ELECTION_MIN < take_began {
             let calls = Arc::clone(calls);
-            // Without an answer the jobs are kept.
-            let lookup = async move { _ = calls.env.load_topic(&calls.topic.name).await };
+            let lookup = async move {
+                while calls.env.load_topic(&calls.topic.name).await.is_err_and(|error| error.is_retriable())
+                    && !calls.env.stop.has_begun()
+                {
+                    calls.env.sleep(INQUIRY_PAUSE).await;
+                }
+            };
             self.epoch_lookup.get_or_insert_with(|| lookup.boxed());
             some(&mut self.epoch_lookup).await;
         }
@@ -122,10 +127,12 @@ impl TakeState {
         let (_taking, mut images) = (calls.begin_taking(), calls.env.images.clone());
         let began = calls.env.now();
         loop {
-            if calls.env.stop.has_begun() {
+            let is_stopping = || calls.env.stop.has_begun();
+            let jobs = if is_stopping() { None } else { self.take_locked(calls, count, began).await };
+            if is_stopping() {
                 return Err(Error::stopped());
             }
-            if let Some(jobs) = self.take_locked(calls, count, began).await {
+            if let Some(jobs) = jobs {
                 return Ok(Some(jobs));
             }
             images.mark_unchanged();

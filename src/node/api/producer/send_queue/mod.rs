@@ -423,7 +423,7 @@ impl PartitionSendQueue {
             | E::Overloaded => (self.retries_at, self.last_error) = (now + RETRY, Some(error)),
             E::OutOfOrderSequence if !is_bound && self.identity.is_some() => {
                 self.retries_at = if self.sequence_of_first() == Some(0) { now + RETRY } else { now };
-                self.reopen(u32::MAX);
+                self.reopen(None);
             }
             E::OutOfOrderSequence => {
                 let why = format!(
@@ -435,13 +435,13 @@ impl PartitionSendQueue {
             E::BatchTooLarge if first.batch.records > 1 && !first.is_doubtful && !is_bound => {
                 let bytes = first.batch.buffered_bytes.min(self.batch_bytes_max);
                 self.batch_bytes_max = bytes / 2;
-                self.reopen(u32::MAX);
+                self.reopen(None);
             }
             // The leader refuses a whole batch for one record. Halving finds that, and the others get through.
             E::KeyMissing | E::InvalidTimestamp | E::TimestampTooOld
                 if first.batch.records > 1 && !first.is_doubtful && !is_bound =>
             {
-                self.reopen(first.batch.records.div_ceil(2));
+                self.reopen(Some(error));
             }
             // The refusal's own reason would tell the program to give up good records.
             E::BatchTooLarge | E::KeyMissing | E::InvalidTimestamp | E::TimestampTooOld
@@ -485,28 +485,31 @@ impl PartitionSendQueue {
         (self.sequence, self.gap, self.known_by) = (0, None, None);
     }
 
-    /// Takes all sequence numbers back. None of the sealed batches is in the log. The first one's parts get at most
-    /// `records_max` records.
-    fn reopen(&mut self, records_max: u32) {
+    /// Takes all sequence numbers back. None of the sealed batches is in the log. `flaw` is what the leader has found
+    /// in a record of the first one.
+    fn reopen(&mut self, flaw: Option<PartitionError>) {
         while let Some(sealed) = self.sealed.pop_back() {
-            let records_max = if self.sealed.is_empty() { records_max } else { u32::MAX };
-            for part in self.split(&sealed, records_max).into_iter().rev() {
+            let flaw = flaw.filter(|_| self.sealed.is_empty());
+            for part in self.split(&sealed, flaw).into_iter().rev() {
                 self.open.push_front(part);
             }
         }
         self.raise_epoch();
     }
 
-    /// Writes the records of a batch into as many open ones as the size limit needs.
+    /// Writes the records of a batch into as many open ones as the size limit needs, and halves it if it has a
+    /// `flaw`. Missing keys need no search, which would take round trips for each, so those records fail here.
     fn split(
         &mut self,
         SealedBatch { batch: whole, bytes, .. }: &SealedBatch,
-        records_max: u32,
+        flaw: Option<PartitionError>,
     ) -> Vec<OpenBatch> {
         let (header, mut unpacked) = (batch::parse_header(bytes).expect("it was written here"), Vec::new());
         let plain =
             batch::plain_records(&header, bytes, usize::MAX, &mut unpacked).expect("it was written here");
-        let (mut parts, mut tickets) = (Vec::<OpenBatch>::new(), Vec::new());
+        let (mut parts, mut tickets) = (Vec::<OpenBatch>::new(), Vec::<(u32, RecordTicket)>::new());
+        let records_max = flaw.map_or(u32::MAX, |_| whole.records.div_ceil(2));
+        let mut keyless = Batch::new(BatchTicket::new(self.index, &self.hold), whole.deadline);
         for (index, record) in (0..).zip(batch::Records::new(&header, plain)) {
             let record = record.expect("it was written here");
             let (key, value, timestamp_ms) =
@@ -517,19 +520,32 @@ impl PartitionSendQueue {
                 last.writer.records() == records_max
                     || last.writer.bytes() + record.bytes() > self.batch_bytes_max
             };
-            if parts.last().is_none_or(is_full) {
-                let ticket = BatchTicket::new(self.index, &self.hold);
-                tickets.push((index, Arc::clone(&ticket)));
-                let batch = Batch::new(ticket, whole.deadline);
-                parts.push(OpenBatch { batch, writer: BatchWriter::default(), takes_until: Instant::ZERO });
+            let batch = if key.is_none() && flaw == Some(PartitionError::KeyMissing) {
+                &mut keyless
+            } else {
+                if parts.last().is_none_or(is_full) {
+                    let batch = Batch::new(BatchTicket::new(self.index, &self.hold), whole.deadline);
+                    parts.push(OpenBatch {
+                        batch,
+                        writer: BatchWriter::default(),
+                        takes_until: Instant::ZERO,
+                    });
+                }
+                let last = parts.last_mut().expect("there is one now");
+                record.write(&mut last.writer, 0);
+                &mut last.batch
+            };
+            if tickets.last().is_none_or(|(_, run)| !Arc::ptr_eq(&run.batch, &batch.ticket)) {
+                tickets.push((index, batch.ticket.at(batch.records)));
             }
-            let last = parts.last_mut().expect("there is one now");
-            last.batch.buffered_bytes += record.bytes();
-            last.batch.records += 1;
-            record.write(&mut last.writer, 0);
+            batch.buffered_bytes += record.bytes();
+            batch.records += 1;
         }
         let records: u32 = parts.iter().map(|part| part.writer.records()).sum();
-        assert_eq!(records, whole.records, "a split keeps every record");
+        assert_eq!(records + keyless.records, whole.records, "a split keeps or fails every record");
+        if keyless.records > 0 {
+            self.fail(&keyless, Error::from(PartitionError::KeyMissing).about(&self.topic, self.index));
+        }
         whole.ticket.split(tickets, &mut self.ended.woken);
         parts
     }

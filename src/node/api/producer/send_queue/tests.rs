@@ -380,6 +380,19 @@ fn a_refused_batch_that_may_be_stored_is_not_split_and_blames_no_record() {
 }
 
 #[test]
+fn all_records_without_a_key_fail_after_one_refusal() {
+    let mut rig = Rig::new(SendOptions::default());
+    let pairs = [(); 3].map(|()| (rig.push(), push(&mut rig.queue, &Record::new("x").key("k"), rig.now).0));
+    assert_eq!(rig.sent(), [(0, 0, 6)]);
+    rig.refuse(1, PartitionError::KeyMissing);
+    assert_eq!((rig.sent(), rig.queue.ended.failed), (vec![(1, 0, 3)], 3));
+    rig.ack(2, 10);
+    for (offset, (bad, good)) in (10..).zip(pairs) {
+        assert_eq!([bad, good].map(outcome), [Some(Err(Outcome::NotWritten)), Some(Ok(offset))]);
+    }
+}
+
+#[test]
 fn deliveries_follow_their_records_through_a_split_and_a_denial() {
     use futures_util::FutureExt as _;
     let (mut rig, mut all) = (Rig::new(SendOptions::default()), crate::api::Deliveries::new());
@@ -387,7 +400,7 @@ fn deliveries_follow_their_records_through_a_split_and_a_denial() {
     let mut next = || all.next().now_or_never().map(|(tag, of)| (tag, of.err().map(|error| error.kind())));
     assert_eq!((rig.sent(), next()), (vec![(0, 0, 2)], None));
     let answers = [
-        (Some(PartitionError::KeyMissing), None),
+        (Some(PartitionError::InvalidTimestamp), None),
         (None, Some((0, None))),
         (Some(PartitionError::Denied), Some((1, Some(ErrorKind::Denied)))),
     ];
