@@ -245,7 +245,8 @@ pub enum RaftError {
     #[error(
         "the data directory of node {node} is an older copy, which lacks what the node acknowledged since: \
          {evidence}. The cluster cannot count on such a node. Run `highwater cluster replace {node}` on a \
-         running node, then start this one again: it keeps its partition logs"
+         running node, then start this one again: it keeps its partition logs. But if the newer data directory still \
+         exists, only start the node from that one"
     )]
     OlderCopy {
         /// This node's id.

@@ -93,7 +93,7 @@ impl<W: World> Tier<W> {
         let (monitor, now) = (&mut *self.monitor.borrow_mut(), self.world.now());
         match result {
             Err(words) => {
-                if monitor.limits.entry(work).or_default().is_due(now) {
+                if !words.contains(crate::DRILL) && monitor.limits.entry(work).or_default().is_due(now) {
                     tracing::error!("bucket: {words}");
                 }
                 monitor.problems.insert(work, (now, words));

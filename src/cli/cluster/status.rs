@@ -131,7 +131,9 @@ impl ClusterStatus {
 
     /// Describes each other cluster that the node meets.
     pub(super) fn other_clusters(&self) -> impl Iterator<Item = String> {
-        self.other_clusters.iter().map(|other| printable(&format!("there are two clusters: {other}")))
+        // A refusal says which of them has to go.
+        let others = self.other_clusters.iter().filter(|_| self.refusal.is_none());
+        others.map(|other| printable(&format!("there are two clusters: {other}")))
     }
 
     pub(super) fn render(&self) -> String {

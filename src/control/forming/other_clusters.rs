@@ -37,10 +37,10 @@ impl fmt::Display for OtherCluster {
         write!(
             f,
             "node {node} at {host} belongs to another cluster, {cluster_id}. Each has records of its own, and they \
-             are never merged. To make one cluster of them, keep clients away from all but one, and copy the others' \
-             records out. Stop all of the others' nodes, move their data directories away, and start them again: they \
-             join the cluster that is left, after `highwater cluster replace` if that lists them. If both are to stay, correct `cluster.seeds` and remove \
-             the dead nodes whose addresses the other uses"
+             are never merged. To make one cluster of them, first see with `highwater cluster status` on each which one \
+             is to stay. For each that is to go, copy its records out, stop its nodes and move their data directories \
+             away. Then start those nodes again, after `highwater cluster replace` if the cluster that stays lists them. \
+             If both are to stay, correct `cluster.seeds` and remove the dead nodes whose addresses the other uses"
         )
     }
 }

@@ -230,6 +230,7 @@ fn boot_on_this_thread(
     } = metadata_files::open(config, &data_dir)?;
     #[cfg(feature = "remote")]
     let bucket = super::bucket::OpenedBucket::new(&config.storage.remote, storage.is_new())?;
+    mounts::record(data_dir.path());
     let first_id = metadata_files::first_producer_id_after_restore(data_dir.path(), &image);
     let (disk, is_new) = (storage.disk(), storage.is_new());
     let (events_sender, mut events) = mpsc::unbounded_channel();
@@ -253,7 +254,6 @@ fn boot_on_this_thread(
         StoredHandoffNotes { arrivals: opened.arrivals, store: &mut opened.store, events: &mut events };
     reshard(config, &data_dir, (&mut image, &mut notes), shard_count)?;
     let arrivals = notes.arrivals;
-    mounts::record(data_dir.path());
     let admin = config.admin.addr.map(listen_admin).transpose()?;
     let peers = match config.cluster.mode {
         Mode::Standalone => None,

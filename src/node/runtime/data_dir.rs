@@ -187,7 +187,9 @@ impl DataDir {
         for entry in std::fs::read_dir(&self.path)? {
             let name = entry?.file_name();
             let number = name.to_str().and_then(|name| name.strip_prefix("journal-"));
-            if let Some(number) = number.and_then(|number| number.parse::<u16>().ok()) {
+            if let Some(number) = number.and_then(|number| number.parse::<u16>().ok())
+                && !super::mounts::is_vacant(&self.path.join(&name))
+            {
                 count = count.max(number + 1);
             }
         }

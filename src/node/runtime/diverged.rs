@@ -17,11 +17,11 @@ use std::path::Path;
 use highwater_shards::ids::ShardId;
 use highwater_shards::log::disk::FolderName;
 
-use super::NodeError;
 use super::data_dir::DataDir;
 use super::owner::DataDirOwner;
 use super::reshard::flush_journals;
 use super::shards::entropy;
+use super::{NodeError, mounts};
 use crate::config::Config;
 use crate::metadata::image::DiskId;
 use crate::raft;
@@ -37,7 +37,7 @@ pub(super) fn set_logs_aside(
 ) -> Result<(), NodeError> {
     let (root, log) = (data_dir.path(), data_dir.path().join(raft::FOLDER));
     let failed = |error| NodeError::Resources(format!("cannot set the partition logs aside: {error}"));
-    if !log.exists() {
+    if !log.join(raft::LOG_FILE).exists() {
         // An earlier start has done all, and has begun to move the metadata away.
         return Ok(());
     }
@@ -64,7 +64,7 @@ pub(super) fn set_logs_aside(
         }
     }
     for shard in (0..shards).rev().map(ShardId) {
-        fs::remove_dir_all(data_dir.journal_of(shard)).map_err(failed)?;
+        mounts::remove(&data_dir.journal_of(shard)).map_err(failed)?;
     }
     sync(root).map_err(failed)?;
     DataDirOwner::of(&opened.identity, logs).map_or(Ok(()), |owner| owner.write(root)).map_err(failed)

@@ -17,6 +17,18 @@ use crate::metadata::image::{Endpoint, Incarnation};
 use crate::store::{self, Identity, StoreConfig};
 
 const FILE_NAME: &str = "drill";
+pub(super) const MEETING: &str = "a drill meets nodes of the cluster that it was copied from, and they refuse each other. \
+    Change only the drill: restore all its nodes with `--drill`, and list only these in its `cluster.seeds`";
+
+/// Any mapping without short cycles will do, so that a drill of a drill differs from both.
+fn id_of_drill(copied: ClusterId) -> ClusterId {
+    ClusterId(copied.0.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835).wrapping_add(1))
+}
+
+/// Whether one of the clusters is a drill of the other.
+pub(super) fn are_related(one: ClusterId, other: ClusterId) -> bool {
+    id_of_drill(one) == other || id_of_drill(other) == one
+}
 
 /// Gives the stopped node in `data_dir` the drill's cluster id, and returns that. All nodes derive the same one.
 pub fn convert(data_dir: &Path, node: NodeId) -> Result<ClusterId, NodeError> {
@@ -32,9 +44,7 @@ pub fn convert(data_dir: &Path, node: NodeId) -> Result<ClusterId, NodeError> {
     let found = store::open(&config)?;
     let named = found.identity.as_ref().and_then(|identity| DataDirOwner::of(identity, identity.disk));
     let named = named.ok_or_else(|| failed(&"the node of this backup was in no cluster"))?;
-    // Any mapping without short cycles will do, so that a drill of a drill differs from both.
-    let cluster =
-        ClusterId(named.cluster.0.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835).wrapping_add(1));
+    let cluster = id_of_drill(named.cluster);
     let mut opened = found.begin(named.log_dir_id, false, drop)?;
     let (cluster_id, founders) = (cluster.to_string(), Founders::default());
     opened.store.keep_cluster(Identity { cluster_id, founders, ..opened.identity });

@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use highwater_shards::ids::{NodeId, ProducerId};
 use highwater_shards::reactor::clock::wall_ms;
 
-use super::NodeError;
 use super::data_dir::{DataDir, OLDER_COPY, RESTORED, is_fixed_by_replacing};
 use super::diverged::set_logs_aside;
 use super::owner::{self, DataDirOwner};
 use super::shards::entropy;
+use super::{NodeError, mounts};
 use crate::config::{Config, Mode};
 use crate::control::forming::wire::JoinRefusal;
 use crate::control::forming::{ClusterId, Fatal};
@@ -168,7 +168,7 @@ fn set_aside(path: &Path, why: &str) -> io::Result<PathBuf> {
     }
     fs::create_dir(&folder)?;
     for name in [raft::FOLDER, AHEAD, FILE_NAME, OLDER_COPY] {
-        match fs::rename(path.join(name), folder.join(name)) {
+        match mounts::rename(&path.join(name), &folder.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => [&folder, path].into_iter().try_for_each(|at| File::open(at)?.sync_all())?,
         }

@@ -4,7 +4,7 @@
 //! of them has the file [`MARKER`], which a copy to one disk takes along and an empty mount point lacks.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::data_dir::{DataDirError, PARTITIONS, replace_file};
@@ -47,7 +47,7 @@ fn try_record(data_dir: &Path) -> io::Result<()> {
         let name = entry?.file_name().to_string_lossy().into_owned();
         let folder = data_dir.join(&name);
         if is_own(&name) && fs::metadata(&folder)?.dev() != own {
-            if !folder.join(MARKER).exists() {
+            if !is_marked(&folder) {
                 replace_file(&folder.join(MARKER), "")?;
             }
             lines.push(name + "\n");
@@ -59,4 +59,47 @@ fn try_record(data_dir: &Path) -> io::Result<()> {
     } else {
         replace_file(&data_dir.join(RECORD), &lines.concat())
     }
+}
+
+fn is_marked(folder: &Path) -> bool {
+    folder.join(MARKER).exists()
+}
+
+/// Returns the node's files in a folder without subfolders. Raft's log is the first, so that it is never left in part.
+fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    files.retain(|file| !file.is_dir() && !file.ends_with(MARKER));
+    if let Some(log) = files.iter().position(|file| file.ends_with(crate::raft::LOG_FILE)) {
+        files.swap(0, log);
+    }
+    Ok(files)
+}
+
+/// Whether a folder exists only because a disk is mounted there.
+pub(super) fn is_vacant(folder: &Path) -> bool {
+    is_marked(folder) && files(folder).is_ok_and(|files| files.is_empty())
+}
+
+/// Removes a folder. A mount point cannot be removed, and is left vacant.
+pub(super) fn remove(folder: &Path) -> io::Result<()> {
+    if !is_marked(folder) {
+        return fs::remove_dir_all(folder);
+    }
+    files(folder)?.iter().try_for_each(fs::remove_file)?;
+    fs::File::open(folder)?.sync_all()
+}
+
+/// Renames a file or a folder. From or to a mount point, it removes no file before all copies are durable.
+pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    if !is_marked(from) && !is_marked(to) {
+        return fs::rename(from, to);
+    }
+    fs::create_dir_all(to)?;
+    for file in files(from)? {
+        let copy = to.join(file.file_name().expect("it was listed"));
+        fs::copy(file, &copy)?;
+        fs::File::open(copy)?.sync_all()?;
+    }
+    [to, &to.with_file_name(".")].into_iter().try_for_each(|folder| fs::File::open(folder)?.sync_all())?;
+    remove(from)
 }

@@ -38,9 +38,9 @@ use highwater_shards::reactor::boot::{Shards, start};
 use highwater_shards::sort;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::NodeError;
 use super::data_dir::DataDir;
 use super::shards::{check_exit, disk_space, entropy, shard_setups};
+use super::{NodeError, mounts};
 use crate::config::{Config, CorePlan};
 use crate::control::{Input, KeepId, ShardLoad};
 use crate::handle::block_on;
@@ -233,9 +233,9 @@ fn put_in_place(root: &Path, data_dir: &DataDir) -> io::Result<()> {
         let shards: u16 = fs::read_to_string(&count)?.trim().parse().map_err(io::Error::other)?;
         for shard in (0..shards).map(ShardId) {
             let folder = made.join(DataDir::journal_name(shard));
-            if folder.exists() {
+            if folder.join("checkpoint").exists() {
                 remove(&data_dir.journal_of(shard))?;
-                fs::rename(folder, data_dir.journal_of(shard))?;
+                mounts::rename(&folder, &data_dir.journal_of(shard))?;
             }
         }
         for shard in (shards..data_dir.journals()?).map(ShardId) {
@@ -244,12 +244,12 @@ fn put_in_place(root: &Path, data_dir: &DataDir) -> io::Result<()> {
         sync(root)?;
         fs::remove_file(&count)?;
     }
-    fs::remove_dir(&made)?;
+    remove(&made)?;
     sync(root)
 }
 
 fn remove(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+    match mounts::remove(folder) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }

@@ -129,7 +129,8 @@ impl ClusterDriver {
         Some(format!(
             "another process runs as node {node} at {at}, and one of the two data directories is a copy. This process \
              takes no part in the cluster, and keeps its files: stop it. To try a backup, restore it with `highwater \
-             restore node --drill`. To add a node, give it a new id and an empty data directory"
+             restore node --drill`. To add a node, give it a new id and an empty data directory. To move the node here, \
+             stop the other process for good, and restart this one"
         ))
     }
 
@@ -137,10 +138,11 @@ impl ClusterDriver {
     pub(super) fn copies(&self) -> Vec<String> {
         let ClusterPhase::Running(running) = &self.state else { return Vec::new() };
         let describe = |(node, at): (NodeId, Option<&Endpoint>)| {
-            let at = at.map(|at| format!(" at {}", show(at))).unwrap_or_default();
+            let [at, member] = [at, running.addresses.route(node)]
+                .map(|at| at.map(|at| format!(" at {}", show(at))).unwrap_or_default());
             format!(
                 "a copy of node {node} runs{at}, and is refused: stop it, because it could take that node's place if it \
-                 started while the node is down"
+                 started while the node is down. If it is meant to, stop the node{member} for good, and restart the copy"
             )
         };
         running.addresses.copies().map(describe).collect()

@@ -109,6 +109,11 @@ impl ClusterDriver {
         if !running.addresses.is_member() {
             return answer(call, &JoinAnswer::NotNow("that process does not count as its node".into()));
         }
+        // Only a restore tells a node to spare the bucket and the mirrors' sources.
+        if self.drill.is_some() && joining.cluster.is_none() {
+            let why = "that cluster is a drill, and takes only nodes that were restored with `--drill`";
+            return answer(call, &JoinAnswer::NotNow(why.into()));
+        }
         if !is_forwarded && !speaks_for_itself {
             return call.refuse("the caller requests to join for another node");
         }

@@ -28,13 +28,19 @@ const KEPT: &str = "kept";
 pub(super) struct MistakeState {
     file: PathBuf,
     verdict: Option<String>,
+    is_stored: bool,
     notices: TaskSlots,
 }
 
 impl MistakeState {
     pub fn read(data_dir: &Path) -> Self {
         let file = data_dir.join(FILE_NAME);
-        Self { verdict: std::fs::read_to_string(&file).ok(), file, notices: TaskSlots::default() }
+        Self {
+            verdict: std::fs::read_to_string(&file).ok(),
+            is_stored: true,
+            file,
+            notices: TaskSlots::default(),
+        }
     }
 
     /// Returns the cluster that this node belongs in, while it refuses records.
@@ -42,11 +48,11 @@ impl MistakeState {
         self.verdict.as_deref().filter(|verdict| *verdict != KEPT)
     }
 
-    /// A node writes this at most twice in its life, so the control core waits for the disk.
+    /// A node stores this at most twice in its life, so the control core waits for the disk.
     fn set(&mut self, verdict: &str) -> Result<(), String> {
-        self.verdict = Some(verdict.into());
-        replace_file(&self.file, verdict)
-            .map_err(|error| format!("cannot write {}: {error}", self.file.display()))
+        let stored = replace_file(&self.file, verdict);
+        (self.verdict, self.is_stored) = (Some(verdict.into()), stored.is_ok());
+        stored.map_err(|error| format!("cannot write {}: {error}", self.file.display()))
     }
 }
 
@@ -75,8 +81,14 @@ impl ClusterDriver {
         let ClusterPhase::Running(running) = &self.state else { return None };
         let notice = RosterNotice::decode(&call.body).ok()?;
         call.answer(Bytes::new());
-        let is_news = self.mistake.verdict.is_none() && notice.cluster != running.cluster;
-        if !is_news || !notice.shows_mistake_of(&running.members.log_state()) {
+        if let Some(verdict) = self.mistake.verdict.clone() {
+            // The disk may have been full. The first failure was reported.
+            if !self.mistake.is_stored {
+                _ = self.mistake.set(&verdict);
+            }
+            return None;
+        }
+        if notice.cluster == running.cluster || !notice.shows_mistake_of(&running.members.log_state()) {
             return None;
         }
         let unwritten = self.mistake.set(&notice.cluster.to_string()).err();
@@ -86,9 +98,10 @@ impl ClusterDriver {
 
     pub fn why_mistaken(&self) -> Option<String> {
         Some(format!(
-            "this cluster was founded by mistake, and takes no records: cluster {} lists all its nodes with other disks. \
-             Copy its records out, then stop its nodes, move their data directories away, run `highwater cluster replace` \
-             for each on the other cluster, and start them again. If this cluster is to stay, run `highwater cluster keep`",
+            "there are two clusters, and this one was founded by mistake, so it takes no records: another cluster, {}, \
+             lists all its nodes with other disks. Copy this one's records out, stop its nodes, move their data \
+             directories away, run `highwater cluster replace` for each on the other cluster, and start them again. If \
+             this cluster is to stay, run `highwater cluster keep`",
             self.mistake.other()?
         ))
     }

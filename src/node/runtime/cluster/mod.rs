@@ -186,6 +186,8 @@ struct JoinedCluster {
     leases: PendingLeaseCalls,
     roll_call: RollCall,
     other_clusters: OtherClusters,
+    /// This cluster's drill, or the cluster that this one is a drill of.
+    related_clusters: OtherClusters,
 }
 
 /// The control thread's CPU affinity: `to` is its pinned core, and `helpers` is the mask of the threads that it starts.
@@ -654,6 +656,7 @@ impl ClusterDriver {
             leases,
             roll_call: RollCall::new(&self.member, &self.seeds),
             other_clusters: OtherClusters::default(),
+            related_clusters: OtherClusters::default(),
         };
         self.state = ClusterPhase::Running(Box::new(running));
         // No call waits yet, so nothing looks at the image.

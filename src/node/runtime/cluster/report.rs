@@ -34,11 +34,12 @@ impl ClusterDriver {
             .drill
             .as_ref()
             .map(|_| "this cluster is a drill: it writes to no bucket, and its mirrors are paused");
+        let meeting = running.related_clusters.list(now).first().map(|_| crate::runtime::drill::MEETING);
         IdentityReport {
             other_clusters: running.other_clusters.list(now),
             refusal: self.refusal(),
             copies: self.copies(),
-            warnings: one_seed.into_iter().chain(drill).collect(),
+            warnings: one_seed.into_iter().chain(drill).chain(meeting).collect(),
         }
     }
 }

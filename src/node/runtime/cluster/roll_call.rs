@@ -15,6 +15,7 @@ use crate::control::forming::wire::{CALL_WHO, RollCallRequest, decode_roll_call,
 use crate::metadata::image::Image;
 use crate::net::Incoming;
 use crate::net::peers::ForeignMember;
+use crate::runtime::drill;
 
 const CALL_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -51,6 +52,12 @@ impl ClusterDriver {
         let ForeignMember { node, cluster, host, .. } = member;
         match &mut self.state {
             ClusterPhase::Forming { forming, .. } => forming.handle_member_call(now, node, cluster, None),
+            ClusterPhase::Running(running) if drill::are_related(running.cluster, cluster) => {
+                let news = running.related_clusters.handle_meeting(now, cluster, node, host);
+                if news.is_some() {
+                    highwater_base::warn!(%node, %host, "{}", drill::MEETING);
+                }
+            }
             // A report from before this node joined may name its own cluster.
             ClusterPhase::Running(running) if running.cluster != cluster => {
                 if let Some(other) = running.other_clusters.handle_meeting(now, cluster, node, host) {

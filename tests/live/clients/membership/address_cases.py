@@ -42,11 +42,11 @@ def await_status(fleet, n, words):
     fleet.until(f"the status of node {n} to say `{words}`", lambda: words in fleet.run("cluster", "status", at=n)[2])
 
 
-def copy_disks(fleet, *numbers):
+def copy_disks(fleet, *numbers, flags=()):
     fleet.stop(*numbers)
     for n in numbers:
         fleet.command("backup", "node", fleet.home / f"backup-{n}", "--data-dir", fleet.data(n))
-        fleet.command("restore", "node", fleet.home / f"backup-{n}", "--data-dir", fleet.data(f"{n}-copy"))
+        fleet.command("restore", "node", fleet.home / f"backup-{n}", "--data-dir", fleet.data(f"{n}-copy"), *flags)
     fleet.start(*numbers)
 
 
@@ -158,6 +158,49 @@ def unmounted_disk(fleet):
     assert len(fleet.as_leader(1, ["t"], lambda: fleet.read("t"))) == 3 * len(RECORDS)
 
 
+def disks_everywhere(fleet):
+    """New shards and `cluster replace` remove folders, which must leave the disks in place."""
+    fill(fleet)
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        fleet.stop(1)
+        folders = [fleet.data(1) / name for name in ("raft", "journal-0", "journal-2")]
+        for folder in folders:
+            folder.symlink_to(shutil.move(folder, memory))
+        for writes, shards in enumerate((2, 2, 3), 2):
+            fleet.nodes[1].command += ["--set", f"cores.shard_count={shards}"]
+            fleet.start(1)
+            assert_serves(fleet, writes)
+            fleet.stop(1)
+        (fleet.data(1) / "raft/log.redb").write_bytes(b"damaged")
+        fleet.command("cluster", "replace", 1)
+        fleet.start(1)
+        assert_serves(fleet, 5)
+        assert all(folder.is_symlink() and (folder / "mounted").exists() for folder in folders)
+        assert len(fleet.as_leader(1, ["t"], lambda: fleet.read("t"))) == 5 * len(RECORDS)
+        fleet.stop(1)
+
+
+def drill_with_seeds_of_production(fleet):
+    fill(fleet)
+    copy_disks(fleet, 2, flags=["--drill"])
+    with running_copy(fleet, 2, *free_addresses(1), addresses(fleet)):
+        await_status(fleet, 1, "Change only the drill")
+        assert_serves(fleet, 2)
+
+
+def drill_takes_no_empty_node(fleet):
+    copy_disks(fleet, 1, 2, flags=["--drill"])
+    for n in fleet.nodes:
+        lose_disk(fleet, n)
+    for n in (1, 2):
+        fleet.data(f"{n}-copy").rename(fleet.data(n))
+    fleet.start(1, 2)
+    fleet.command("cluster", "replace", 3)
+    fleet.start(3)
+    await_status(fleet, 3, "that cluster is a drill")
+    assert not fleet.nodes[3].is_ready()
+
+
 def write_once(fleet, n):
     """Returns the name of the error with which node `n` answers a record, if any."""
     own = {"bootstrap.servers": f"127.0.0.1:{fleet.nodes[n].client}", "enable.idempotence": False, "retries": 0}
@@ -229,6 +272,8 @@ def early_hangup(fleet):
 DEFAULT = [
     ({}, {"copy/all": lambda fleet: copies_stay_out(fleet, (1, 2, 3), has_own_seeds=True)}),
     ({}, {"copy/one": lambda fleet: copies_stay_out(fleet, (2,), has_own_seeds=False)}),
+    ({}, {"drill/seeds": drill_with_seeds_of_production}),
+    ({}, {"drill/empty_node": drill_takes_no_empty_node}),
     ({}, {"move/all": lambda fleet: seeds_move(fleet, 3)}),
     ({}, {"move/one_in_a_stop": lambda fleet: seeds_move(fleet, 1)}),
     # No seed names the new address, so the others first wait for that voter in vain.
@@ -236,7 +281,8 @@ DEFAULT = [
     ({}, {"move/one": lambda fleet: one_moves(fleet, (3,))}),
     ({}, {"move/rotate": all_rotate}),
     ({"count": 5}, {"move/swap": two_swap}),
-    ({}, {"unmounted": unmounted_disk}),
+    ({}, {"disks/unmounted": unmounted_disk}),
+    ({}, {"disks/everywhere": disks_everywhere}),
     ({}, {"clusters/mistake": founded_by_mistake}),
     ({}, {"clusters/each_ran_alone": each_ran_alone}),
     ({"count": 1}, {"hangup": early_hangup}),
