@@ -15,7 +15,15 @@ import tempfile
 from harness.case_runner import main
 from harness.fleet import SMALL
 from harness.nodes import free_addresses, free_ports
-from membership.membership_cases import RECORDS, begin_anew, get, grow_from_one_seed, has_logged, lose_disk, setting
+from membership.membership_cases import (
+    RECORDS,
+    begin_anew,
+    get,
+    grow_from_one_seed,
+    has_logged,
+    lose_disk,
+    setting,
+)
 
 
 def fill(fleet):

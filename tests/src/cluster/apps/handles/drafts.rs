@@ -10,9 +10,13 @@ use crate::cluster::apps::env::TaskEnv;
 const OVERHEAD_BYTES: usize = 70;
 /// Every usual record fits this limit, also with a key, a header and a codec's frame.
 pub const LOWEST_LIMIT: usize = 300;
-/// The settings of a topic that refuses records. All keys differ, so its compaction removes nothing.
-pub const STRICT: [(&str, &str); 2] =
-    [("cleanup.policy", "compact"), ("message.timestamp.after.max.ms", "1000000000000")];
+/// The settings of a topic that refuses records. It is never compacted, which would remove the records that a producer
+/// without idempotence has repeated.
+pub const STRICT: [(&str, &str); 3] = [
+    ("cleanup.policy", "compact"),
+    ("message.timestamp.after.max.ms", "1000000000000"),
+    ("min.compaction.lag.ms", "1000000000000"),
+];
 
 pub struct Draft {
     value: Vec<u8>,

@@ -138,7 +138,7 @@ impl Stream {
         let limit = ("max.message.bytes", bytes_max.as_str());
         if self.kind == StreamKind::Strict {
             let codec = ("compression.type", env.pick(&["producer", "producer", "uncompressed", "lz4"]));
-            return env.create(topic, PARTITIONS.into(), &[[limit, codec], STRICT].concat()).await;
+            return env.create(topic, PARTITIONS.into(), &[&[limit, codec], &STRICT[..]].concat()).await;
         }
         if self.kind != StreamKind::Lossy {
             return env.create(topic, PARTITIONS.into(), &[limit]).await;
