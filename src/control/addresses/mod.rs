@@ -5,6 +5,7 @@
 //!
 //! This module runs on every member's control core and is pure.
 
+pub mod roster_notice;
 #[cfg(test)]
 mod tests;
 pub mod wire;

@@ -37,8 +37,6 @@ mod identity;
 mod listening;
 mod other_clusters;
 mod roll_call;
-#[doc(hidden)]
-pub mod roster_notice;
 mod rounds;
 #[cfg(test)]
 mod sim;

@@ -17,11 +17,11 @@ use std::path::Path;
 use highwater_shards::ids::ShardId;
 use highwater_shards::log::disk::FolderName;
 
-use super::data_dir::DataDir;
+use super::NodeError;
+use super::data_dir::{DataDir, mounts};
 use super::owner::DataDirOwner;
 use super::reshard::flush_journals;
 use super::shards::entropy;
-use super::{NodeError, mounts};
 use crate::config::Config;
 use crate::metadata::image::DiskId;
 use crate::raft;

@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use highwater_shards::ids::{NodeId, ProducerId};
 use highwater_shards::reactor::clock::wall_ms;
 
-use super::data_dir::{DataDir, OLDER_COPY, RESTORED, is_fixed_by_replacing};
+use super::NodeError;
+use super::data_dir::{DataDir, OLDER_COPY, RESTORED, is_fixed_by_replacing, mounts};
 use super::diverged::set_logs_aside;
 use super::owner::{self, DataDirOwner};
 use super::shards::entropy;
-use super::{NodeError, mounts};
 use crate::config::{Config, Mode};
 use crate::control::forming::wire::JoinRefusal;
 use crate::control::forming::{ClusterId, Fatal};

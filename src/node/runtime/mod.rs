@@ -32,8 +32,6 @@ mod metadata_files;
 mod mirror;
 #[doc(hidden)]
 pub mod mismatches;
-#[doc(hidden)]
-pub mod mounts;
 mod node;
 mod operations;
 mod owner;

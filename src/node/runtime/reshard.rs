@@ -38,9 +38,9 @@ use highwater_shards::reactor::boot::{Shards, start};
 use highwater_shards::sort;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::data_dir::DataDir;
+use super::NodeError;
+use super::data_dir::{DataDir, mounts};
 use super::shards::{check_exit, disk_space, entropy, shard_setups};
-use super::{NodeError, mounts};
 use crate::config::{Config, CorePlan};
 use crate::control::{Input, KeepId, ShardLoad};
 use crate::handle::block_on;

@@ -21,7 +21,7 @@ use super::transactions::{CALL_TXN, on_txn_call};
 use super::{CALL_QUERY, ClusterDriver, ClusterEffect, ClusterPhase, JoinedCluster, OnChanged};
 use crate::config::HostPort;
 use crate::control::addresses::check_move;
-use crate::control::forming::roster_notice::CALL_ROSTER;
+use crate::control::addresses::roster_notice::CALL_ROSTER;
 use crate::control::forming::wire::{
     CALL_JOIN, CALL_JOIN_FORWARDED, CALL_WHO, ClusterJoinRequest, JoinAnswer, decode_joining,
     encode_join_answer, encode_who,

@@ -11,7 +11,7 @@ use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 
 use super::{ClusterDriver, ClusterEffect, ClusterPhase, OnChanged, TaskSlots};
-use crate::control::forming::roster_notice::{CALL_ROSTER, RosterNotice};
+use crate::control::addresses::roster_notice::{CALL_ROSTER, RosterNotice};
 use crate::control::membership::change::MembershipChangeError;
 use crate::metadata::image::Image;
 use crate::net::{Class, Incoming, Network as _};

@@ -4,7 +4,7 @@ use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 use highwater_metadata::image::{DiskId, Image};
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterId, Member};
+use crate::forming::{ClusterId, Member};
 use crate::membership::LogState;
 
 /// A controller sends this to a node of another cluster, so its handshake names no cluster.

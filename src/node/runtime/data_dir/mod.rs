@@ -5,6 +5,8 @@
     reason = "driver: waits for the process that held the directory before"
 )]
 
+pub mod mounts;
+
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -54,7 +56,7 @@ pub enum DataDirError {
     #[error(
         "{} was on a disk of its own, which is not there: mount that disk, and start the node again. If the disk is lost \
          and a new one is in its place, first create the empty file {}",
-        folder.display(), folder.join(super::mounts::MARKER).display()
+        folder.display(), folder.join(mounts::MARKER).display()
     )]
     #[non_exhaustive]
     NotMounted {
@@ -84,7 +86,7 @@ impl DataDir {
     #[doc(hidden)]
     pub fn hold_within(path: &Path, wait_max: Duration) -> Result<Self, DataDirError> {
         let unusable = |error| DataDirError::Unusable { path: path.to_owned(), error };
-        super::mounts::check(path)?;
+        mounts::check(path)?;
         std::fs::create_dir_all(path).map_err(unusable)?;
         let name = path.join(LOCK);
         let mut lock = OpenOptions::new()
@@ -148,7 +150,7 @@ impl DataDir {
             }
             _ => {
                 let refusal = std::fs::read_to_string(path.join(OLDER_COPY)).ok();
-                let unmounted = super::mounts::check(path).err().map(|error| error.to_string());
+                let unmounted = mounts::check(path).err().map(|error| error.to_string());
                 unmounted.or(refusal.filter(|why| !is_fixed_by_replacing(why)))
             }
         }
@@ -188,7 +190,7 @@ impl DataDir {
             let name = entry?.file_name();
             let number = name.to_str().and_then(|name| name.strip_prefix("journal-"));
             if let Some(number) = number.and_then(|number| number.parse::<u16>().ok())
-                && !super::mounts::is_vacant(&self.path.join(&name))
+                && !mounts::is_vacant(&self.path.join(&name))
             {
                 count = count.max(number + 1);
             }
