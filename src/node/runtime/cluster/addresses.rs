@@ -7,7 +7,7 @@ use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
-use super::{ClusterDriver, ClusterEffect, ClusterPhase, TaskResult};
+use super::{ClusterDriver, ClusterEffect, ClusterPhase, JoinedCluster, TaskResult};
 use crate::control::addresses::wire::{CALL_VISIT, VisitAnswer};
 use crate::control::addresses::{Output, Process, Sighting};
 use crate::control::forming::show;
@@ -42,6 +42,14 @@ pub(super) async fn visit(
         peers.visit(at, cluster, CALL_VISIT, body.into()).await.filter(|it| it.peer.cluster == cluster)?;
     let answer = found.answer.and_then(|bytes| VisitAnswer::decode(&bytes).ok()).unwrap_or_default();
     Some(Sighting { process: process(&found.peer, found.run), answer })
+}
+
+impl JoinedCluster {
+    /// The address book hears of a controller only at its next tick, when the node may already be ready.
+    pub(super) fn may_gossip(&self) -> bool {
+        let is_counted = || self.is_new || self.members.controller().is_some();
+        self.addresses.may_gossip() || self.addresses.is_member() && is_counted()
+    }
 }
 
 impl ClusterDriver {

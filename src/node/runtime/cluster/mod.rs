@@ -185,6 +185,8 @@ struct JoinedCluster {
     gossip: Option<GossipDriver>,
     leases: PendingLeaseCalls,
     roll_call: RollCall,
+    /// Whether the node has started without a metadata log, and so is no copy.
+    is_new: bool,
     other_clusters: OtherClusters,
     /// This cluster's drill, or the cluster that this one is a drill of.
     related_clusters: OtherClusters,
@@ -400,6 +402,7 @@ impl ClusterDriver {
             }
         };
         let task_result = async { task_result.recv().await.expect("this node holds a sender itself") };
+        let may_gossip = matches!(state, ClusterPhase::Running(running) if running.may_gossip());
         let event = match state {
             ClusterPhase::Running(running) => tokio::select! {
                 event = running.events.recv() => {
@@ -409,7 +412,7 @@ impl ClusterDriver {
                 call = call => call,
                 stream = stream => stream,
                 task_result = task_result => ClusterEvent::TaskResult(task_result),
-                hint = next_gossip_hint(&mut running.gossip), if running.addresses.may_gossip() => ClusterEvent::Hint(hint),
+                hint = next_gossip_hint(&mut running.gossip), if may_gossip => ClusterEvent::Hint(hint),
                 node = recv_or_pending(closed_ports) => ClusterEvent::PortClosed(node),
                 _ = running.tick.tick() => ClusterEvent::Tick,
             },
@@ -650,6 +653,7 @@ impl ClusterDriver {
             founders,
             members,
             addresses,
+            is_new,
             copies_logged: LogLimit::default(),
             tick,
             gossip,
@@ -794,7 +798,7 @@ impl ClusterDriver {
     /// Announces that this node has stopped, so that other nodes need not wait for failure detection.
     pub fn leave(&mut self) {
         if let ClusterPhase::Running(running) = &mut self.state
-            && running.addresses.may_gossip()
+            && running.may_gossip()
             && let Some(gossip) = &mut running.gossip
         {
             gossip.leave();
