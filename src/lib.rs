@@ -56,6 +56,8 @@ pub use highwater_cli::run;
 pub use highwater_cli::{
     self as cli, cluster as cluster_commands, log_inspect, logging, topic as topic_commands,
 };
+#[doc(inline)]
+pub use highwater_config::{Config, Cores};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use highwater_control as control;
 pub use highwater_gossip as swim;
@@ -74,11 +76,6 @@ pub use highwater_node::api::{
     Partition, Placed, Producer, Protocol, Queue, ReadId, Record, Records, Remote, Resident, Serving,
     Session, Start, Topic, Transaction, service,
 };
-#[doc(inline)]
-pub use highwater_node::config::{self, Config, Cores};
-#[cfg(feature = "swim")]
-#[doc(inline)]
-pub use highwater_node::runtime;
 #[cfg(feature = "node")]
 #[doc(inline)]
 pub use highwater_node::testing;
@@ -95,3 +92,56 @@ pub use highwater_shards::reactor::glommio;
 #[cfg(feature = "raft")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub use highwater_store as store;
+
+pub mod config {
+    //! A node's configuration, with one type for each section.
+    //!
+    //! [`load`] builds a [`Config`] from four layers. Later layers override earlier ones:
+    //!
+    //! 1. the built-in defaults, adjusted by a profile if one is selected
+    //! 2. the configuration file
+    //! 3. environment variables
+    //! 4. command-line flags
+
+    #[doc(inline)]
+    pub use highwater_config::{
+        Admin, AdminAccess, AdminMessages, BalanceMode, BalancerConfig, CleanupPolicy, ClientAuth,
+        ClientLimits, ClientSecurity, Cluster, Config, Congestion, CoreId, Cores, Encryption, Groups,
+        HostPort, Io, Kafka, Listener, Log, LogFormat, Mirror, Mode, NodeId, OAuth, Origin, PeerSecurity,
+        Problem, Problems, Profile, Quic, Raft, Remote, Replication, Reservation, Roles, Routing, Runtime,
+        Secret, Security, Storage, Swim, Tcp, Tls, TlsFiles, TopicDefaults, Transport,
+    };
+    #[doc(hidden)]
+    pub use highwater_config::{
+        CONTEXT_KEYS, CoreClaims, CoreError, CorePlan, ENV_CONFIG, ENV_CONTEXT, ENV_PASSWORD, ENV_PREFIX,
+        FILE_BYTES_MAX, Host, HostCpus, JOURNAL_FILES_MIN, Loaded, LoadedConfig, Memory, NODE_ID_MAX,
+        SECRET_BYTES_MAX, SECRET_BYTES_MIN, SHARDS_MAX, Setting, Sources, Topology, can_be_told, check,
+        cores_settings, decode, env_name, load, load_over, log_format, memory_limit, own_keys, parse_cores,
+        parse_size, read_password, redact, render_effective, render_reference, show_cores, stray_characters,
+    };
+}
+
+/// The I/O drivers of a node: startup, the control core's event loop, and gossip. They contain no protocol logic.
+#[cfg(feature = "swim")]
+pub mod runtime {
+    #[doc(inline)]
+    pub use highwater_gossip_udp::swim;
+    #[cfg(feature = "node")]
+    #[doc(inline)]
+    pub use {
+        highwater_node::boot,
+        highwater_runtime::{
+            COMMANDS_MAX, CertificateStats, Command, DataDirError, GossipView, KafkaRoute, KeyChange,
+            KeySecret, LoopStats, MemberInfo, NodeError, Order, Snapshot, ask,
+        },
+    };
+    #[cfg(feature = "node")]
+    #[doc(hidden)]
+    pub use {highwater_node::signals, highwater_runtime::BALANCER_SCHEMA};
+
+    #[cfg(feature = "node")]
+    #[doc(hidden)]
+    pub mod fronts {
+        pub use highwater_fronts::{Fronts, Protocol, Session};
+    }
+}

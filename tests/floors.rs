@@ -92,6 +92,13 @@ const PACKAGES: [Package; 2] = [
             ("store", Driver),
             ("raft", Driver),
             ("replication", Driver),
+            ("swim_udp", Driver),
+            ("client", Driver),
+            ("fronts", Driver),
+            ("handles", Driver),
+            ("config", Driver),
+            ("runtime", Driver),
+            ("admin", Driver),
             ("node", Driver),
             ("cli", Driver),
             ("manual", Driver),
@@ -112,6 +119,13 @@ const PACKAGES: [Package; 2] = [
             ("store", "highwater_store"),
             ("raft", "highwater_raft"),
             ("replication", "highwater_replication"),
+            ("swim_udp", "highwater_gossip_udp"),
+            ("client", "highwater_client"),
+            ("fronts", "highwater_fronts"),
+            ("handles", "highwater_handles"),
+            ("config", "highwater_config"),
+            ("runtime", "highwater_runtime"),
+            ("admin", "highwater_admin"),
             ("node", "highwater_node"),
             ("cli", "highwater_cli"),
         ],
@@ -169,7 +183,7 @@ const UNSAFE_FILES: [&str; 25] = [
     "shards/src/reactor/uring/stalls.rs",
     "src/base/allocator.rs",
     "src/cli/hangup.rs",
-    "src/node/runtime/doorbell.rs",
+    "src/runtime/doorbell.rs",
 ];
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -556,7 +570,7 @@ fn no_file_lies_beside_a_folder_of_its_name() {
 /// A crate is packaged with its own folder only, and Git for Windows turns a link into a file with a path in it.
 #[test]
 fn the_built_in_profiles_are_copies_of_those_in_tuning() {
-    for entry in fs::read_dir(Path::new(ROOT).join("src/node/config/profiles")).unwrap() {
+    for entry in fs::read_dir(Path::new(ROOT).join("src/config/profiles")).unwrap() {
         let copy = entry.unwrap().path();
         let original = Path::new(ROOT).join("tuning").join(copy.file_name().unwrap());
         let is_copy = !copy.is_symlink() && fs::read(&copy).unwrap() == fs::read(&original).unwrap();
@@ -611,7 +625,20 @@ fn unsafe_stands_only_in_the_named_driver_files() {
 
 #[test]
 fn the_drivers_log_under_the_paths_that_users_filter_by() {
-    let folders = ["store", "raft", "replication", "node", "cli"];
+    let folders = [
+        "store",
+        "raft",
+        "replication",
+        "swim_udp",
+        "client",
+        "fronts",
+        "handles",
+        "config",
+        "runtime",
+        "admin",
+        "node",
+        "cli",
+    ];
     let mut files =
         Vec::from_iter(folders.iter().flat_map(|name| sources(&Path::new(ROOT).join("src").join(name))));
     files.retain(|file| {
@@ -626,9 +653,13 @@ fn the_drivers_log_under_the_paths_that_users_filter_by() {
 /// rustdoc ignores the attribute of a `pub use` when it shows a module of another crate, as the facade has it do.
 #[test]
 fn items_are_hidden_where_they_are_defined() {
-    for file in
-        ["node/api/mod.rs", "node/config/mod.rs", "node/runtime/mod.rs", "raft/lib.rs", "replication/lib.rs"]
-    {
+    for file in [
+        "node/api/mod.rs",
+        "handles/service/mod.rs",
+        "swim_udp/swim/mod.rs",
+        "raft/lib.rs",
+        "replication/lib.rs",
+    ] {
         let source = fs::read_to_string(Path::new(ROOT).join("src").join(file)).unwrap();
         let items = source.split("doc(hidden)").skip(1).filter_map(|rest| rest.lines().nth(1));
         // A second name of a type is as hidden as the type. `metadata` shows `DiskId` anyway.

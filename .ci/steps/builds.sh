@@ -28,7 +28,8 @@ features() {
   local name
   case $1 in
     crates)
-      for name in base cli control gossip groups host kafka metadata mirror net node queues raft replication services store tier; do
+      for name in admin base cli client config control fronts gossip gossip-udp groups handles host kafka metadata mirror net node queues raft \
+        replication runtime services store tier; do
         cargo check --locked -p "highwater-$name" --lib
       done
       ;;

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Why a node gave no report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[doc(hidden)]
 pub enum NoReportReason {
     /// It is fenced.
     Down,

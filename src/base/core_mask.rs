@@ -8,13 +8,14 @@ use std::thread::{self, JoinHandle};
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use crate::config::{CoreId, CorePlan};
+use crate::CoreId;
 
 /// The cores on which a thread may run. It is `None` if the kernel reports no mask, and then moves no thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct CoreMask(Option<CpuSet>);
+pub struct CoreMask(Option<CpuSet>);
 
 impl CoreMask {
+    /// Returns the mask of the process's first thread.
     pub fn of_main_thread() -> Self {
         Self(sched_getaffinity(Some(rustix::process::getpid())).ok())
     }
@@ -23,15 +24,15 @@ impl CoreMask {
         Self(sched_getaffinity(None).ok())
     }
 
-    /// Returns the mask of the threads that `plan` does not pin.
-    pub fn for_helpers(plan: &CorePlan) -> Self {
-        Self::of_main_thread().without(plan.shards.iter().flatten())
+    /// Returns the mask of the threads that are not pinned, given the core of each shard.
+    pub fn for_helpers(shards: &[Option<CoreId>]) -> Self {
+        Self::of_main_thread().without(shards.iter().flatten())
     }
 
     /// Returns the mask of the thread that starts the shards. Unpinned shards inherit it, and pinned ones judge by it
     /// where their file threads run and whether there is a spare core for spinning.
-    pub fn for_start(plan: &CorePlan) -> Self {
-        Self::of_main_thread().with(plan.shards.iter().flatten())
+    pub fn for_start(shards: &[Option<CoreId>]) -> Self {
+        Self::of_main_thread().with(shards.iter().flatten())
     }
 
     fn with<'a>(self, cores: impl IntoIterator<Item = &'a CoreId>) -> Self {
@@ -54,7 +55,7 @@ impl CoreMask {
             && self != Self::of_this_thread()
             && let Err(error) = sched_setaffinity(None, &set)
         {
-            highwater_base::debug!(%error, cores = ?set, "cannot set the affinity of a thread");
+            crate::debug!(%error, cores = ?set, "cannot set the affinity of a thread");
         }
     }
 
@@ -88,7 +89,7 @@ impl CoreMask {
 }
 
 /// Whether the kernel lets a thread be pinned to `core`. That depends on the cgroup's cpuset, and on no thread's mask.
-pub(super) fn can_pin_to(core: CoreId) -> bool {
+pub fn can_pin_to(core: CoreId) -> bool {
     let only = CoreMask(Some(CpuSet::new())).with([&core]);
     only.run(CoreMask::of_this_thread).is_ok_and(|granted| granted == only)
 }

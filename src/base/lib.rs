@@ -3,8 +3,12 @@
 //! Use it through the `highwater` crate, which shows what is supported.
 
 mod allocator;
+mod core_id;
+#[cfg(feature = "os")]
+pub mod core_mask;
 #[cfg(feature = "os")]
 pub mod descriptors;
+mod encoding;
 #[cfg(feature = "os")]
 pub mod entropy;
 pub mod error;
@@ -19,4 +23,6 @@ pub mod task;
 pub mod text;
 
 pub use allocator::Wiping;
+pub use core_id::CoreId;
+pub use encoding::decode;
 pub use host_port::HostPort;

@@ -3,6 +3,18 @@
 //! Users filter the log by paths of the `highwater` crate, such as `highwater::raft=debug`, also in subscribers of their
 //! own. So a line's target is the path under which that crate shows the module, and not the name of the crate beneath.
 
+/// The released paths of the modules that do not log under their crate's name. The first match counts.
+const PATHS: [(&str, &str); 8] = [
+    ("admin", "highwater::runtime"),
+    ("base::core_mask", "highwater::runtime::core_mask"),
+    ("base", "highwater"),
+    ("gossip_udp::swim", "highwater::runtime::swim"),
+    ("gossip_udp", "highwater::runtime::swim"),
+    ("handles", "highwater::api"),
+    ("node::api", "highwater::api"),
+    ("node", "highwater::runtime"),
+];
+
 /// The path of a module in the `highwater` crate.
 pub struct Target {
     bytes: [u8; 96],
@@ -13,21 +25,17 @@ impl Target {
     /// Takes the result of `module_path!`.
     pub const fn of(module: &str) -> Self {
         let mut target = Self { bytes: [0; 96], len: 0 };
-        target.push("highwater");
-        let (_, rest) = module.split_at("highwater_".len());
-        if let Some(rest) = strip_prefix(rest, "node::runtime::admin::") {
-            // Released versions have these modules directly in `runtime`.
-            target.push("::runtime::");
-            target.push(rest);
-        } else if let (Some(rest), _) | (_, Some(rest)) =
-            (strip_prefix(rest, "base"), strip_prefix(rest, "node"))
-        {
-            // The modules of these two crates stand at the top.
-            target.push(rest);
-        } else {
-            target.push("::");
-            target.push(rest);
+        let (_, mut rest) = module.split_at("highwater_".len());
+        let (mut path, mut index) = ("highwater::", 0);
+        while index < PATHS.len() {
+            if let Some(inner) = strip_prefix(rest, PATHS[index].0) {
+                (path, rest) = (PATHS[index].1, inner);
+                break;
+            }
+            index += 1;
         }
+        target.push(path);
+        target.push(rest);
         target
     }
 
@@ -96,8 +104,14 @@ mod tests {
         for (module, path) in [
             ("highwater_raft", "highwater::raft"),
             ("highwater_raft::log::db", "highwater::raft::log::db"),
-            ("highwater_node::runtime::boot", "highwater::runtime::boot"),
-            ("highwater_node::runtime::admin::http::guard", "highwater::runtime::http::guard"),
+            ("highwater_node::boot", "highwater::runtime::boot"),
+            ("highwater_admin::http::guard", "highwater::runtime::http::guard"),
+            ("highwater_runtime::cluster", "highwater::runtime::cluster"),
+            ("highwater_node::api::running", "highwater::api::running"),
+            ("highwater_handles::group::member", "highwater::api::group::member"),
+            ("highwater_gossip_udp::swim", "highwater::runtime::swim"),
+            ("highwater_gossip_udp::resolver", "highwater::runtime::swim::resolver"),
+            ("highwater_base::core_mask", "highwater::runtime::core_mask"),
             ("highwater_base::descriptors", "highwater::descriptors"),
         ] {
             assert_eq!(Target::of(module).as_str(), path);

@@ -17,8 +17,8 @@ use super::hedging::first_to_answer;
 use super::output::{printable, refused, show};
 use super::progress::step;
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::client::{BlockingStream, ClientCredentials, ConnectionSecurity};
-use highwater_node::config::HostPort;
+use highwater_client::{BlockingStream, ClientCredentials, ConnectionSecurity};
+use highwater_config::HostPort;
 
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 

@@ -15,14 +15,14 @@ use super::output::{CommandResults, pretty, print, printable, refused};
 use super::serve::Overrides;
 use super::supervisor_command::SupervisorCommand;
 use super::values::key_and_value;
+use crate::from_kafka::{NodeHints, add_default_listener, render, translate};
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::config::declared::{Authority, authority_of};
-use highwater_node::config::from_kafka::{NodeHints, add_default_listener, render, translate};
-use highwater_node::config::reload::{ConfigDifference, effective};
-use highwater_node::config::{Memory, Origin, memory_limit, render_effective, render_reference};
-use highwater_node::runtime::boot::{check_files, plan_cores};
-use highwater_node::runtime::io_backend::{IoStatus, executors_of};
-use highwater_node::runtime::mismatches::Mismatch;
+use highwater_config::declared::{Authority, authority_of};
+use highwater_config::reload::{ConfigDifference, effective};
+use highwater_config::{Memory, Origin, memory_limit, render_effective, render_reference};
+use highwater_node::boot::{check_files, plan_cores};
+use highwater_runtime::io_backend::{IoStatus, executors_of};
+use highwater_runtime::mismatches::Mismatch;
 
 /// The subcommands of `highwater config`.
 #[derive(Debug, Subcommand)]

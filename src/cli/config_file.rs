@@ -5,9 +5,9 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use super::output::refused;
+use crate::from_kafka::{Property, read_properties};
 use highwater_base::error::Failure;
-use highwater_node::config::from_kafka::{Property, read_properties};
-use highwater_node::config::{ENV_CONFIG, FILE_BYTES_MAX, LoadedConfig, Sources, decode, load};
+use highwater_config::{ENV_CONFIG, FILE_BYTES_MAX, LoadedConfig, Sources, decode, load};
 
 /// Maximum number of bytes read from a configuration file. This is one more than the size limit, so that an oversized
 /// file is detected.

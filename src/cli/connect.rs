@@ -11,8 +11,8 @@ use super::config_file::read_file;
 use super::hedging::first_to_answer;
 use super::progress::warn_of_stray_characters;
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::client::{BlockingClient, BlockingStream, ClientCredentials, ConnectionSecurity};
-use highwater_node::config::ENV_PASSWORD;
+use highwater_client::{BlockingClient, BlockingStream, ClientCredentials, ConnectionSecurity};
+use highwater_config::ENV_PASSWORD;
 
 /// A connection to the Kafka port of a node.
 pub(super) type KafkaConnection = BlockingClient<Box<dyn BlockingStream>>;

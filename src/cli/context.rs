@@ -12,7 +12,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 
 use super::config_file::read_file;
-use highwater_node::config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, context, env_name};
+use highwater_config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, context, env_name};
 
 /// Looks up an environment variable.
 type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<OsString>;
@@ -78,7 +78,7 @@ mod tests {
 
     use super::*;
     use crate::Cli;
-    use highwater_node::config::{Sources, load};
+    use highwater_config::{Sources, load};
 
     #[test]
     fn flags_override_variables_and_variables_override_the_context() {

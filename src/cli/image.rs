@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use super::config_file::{load_or_refuse, read_kafka_file};
 use super::marker::{self, holds_node};
 use super::output::refused;
-use highwater_base::error::Failure;
-use highwater_node::config::from_kafka::{
+use crate::from_kafka::{
     NodeHints, Property, Rules, Translation, add_default_listener, read_debezium_variables, read_variables,
     translate,
 };
-use highwater_node::config::{Config, LoadedConfig, Origin, Setting, Sources, load_over, own_keys};
+use highwater_base::error::Failure;
+use highwater_config::{Config, LoadedConfig, Origin, Setting, Sources, load_over, own_keys};
 
 /// Where the users of Kafka's images mount a properties file.
 const PROPERTIES_FILES: [&str; 5] = [

@@ -25,6 +25,7 @@ mod context;
 mod cores;
 mod damage;
 mod docs;
+mod from_kafka;
 pub mod group;
 mod hangup;
 mod hedging;
@@ -74,7 +75,7 @@ pub use self::topic::args::*;
 pub use self::tune::TuneCommand;
 pub use self::values::{DeleteBefore, OffsetSpec, TopicOrPartition};
 use highwater_base::error::ExitStatus;
-pub use highwater_node::runtime::boot::plan_cores;
+pub use highwater_node::boot::plan_cores;
 
 // The names that released versions have for these types.
 #[doc(hidden)]
@@ -185,7 +186,7 @@ fn help_end() -> String {
 fn redacted(mut error: clap::Error) -> clap::Error {
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand] {
         if let Some(ContextValue::String(text)) = error.get(kind) {
-            error.insert(kind, ContextValue::String(highwater_node::config::redact(text)));
+            error.insert(kind, ContextValue::String(highwater_config::redact(text)));
         }
     }
     error

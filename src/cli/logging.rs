@@ -22,7 +22,7 @@ use tracing_subscriber::{Layer as _, Registry, reload};
 
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_base::text::is_hidden;
-use highwater_node::config::{Log, LogFormat};
+use highwater_config::{Log, LogFormat};
 
 /// Maximum number of lines that wait for the log thread.
 const LINES_MAX: usize = 4096;

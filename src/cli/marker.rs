@@ -5,9 +5,9 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::output::refused;
+use crate::from_kafka::Rules;
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::config::from_kafka::Rules;
-use highwater_node::runtime::data_dir::LOCK;
+use highwater_runtime::data_dir::LOCK;
 
 /// The text for [`Rules::Second`]. The file is empty for [`Rules::First`].
 pub(super) const VERSION: &str = "2";

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Args, Subcommand};
 use highwater_base::error::Failure;
+use highwater_config::parse_size;
 use highwater_metadata::mirrors::MirrorSpec;
 use highwater_mirror::leftovers::{self, Concern};
 use highwater_mirror::status::{self, MirrorStatus, TopicStatus};
 use highwater_mirror::{Order, Progress};
-use highwater_node::config::parse_size;
 use serde_json::json;
 
 use super::AdminArgs;

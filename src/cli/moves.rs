@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use super::AdminArgs;
 use super::output::{count, list, refused};
 use super::progress::{ProgressLine, step};
+use highwater_admin::layout::{ClusterLayout, PartitionLayout};
 use highwater_base::error::Failure;
 use highwater_metadata::balance::MoveReason;
-use highwater_node::runtime::admin::layout::{ClusterLayout, PartitionLayout};
 
 /// Maximum number of partitions in one request.
 const REQUEST_PARTITIONS_MAX: usize = 1000;

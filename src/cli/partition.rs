@@ -17,9 +17,9 @@ use super::output::{TextTable, count, list, or_dash, printable, refused, show};
 use super::planning::LayoutPlan;
 use super::progress::step;
 use super::values::{TopicOrPartition, target};
+use highwater_admin::layout::PartitionLayout;
 use highwater_base::error::Failure;
 use highwater_control::balancing::Goal;
-use highwater_node::runtime::admin::layout::PartitionLayout;
 
 pub(super) const HELP: &str = "\
 Examples:

@@ -12,12 +12,12 @@ use super::AdminArgs;
 use super::moves::{PartitionMove, layout};
 use super::output::{printable, refused};
 use super::progress::step;
+use highwater_admin::layout::{ClusterLayout, PartitionLayout};
 use highwater_base::error::Failure;
 use highwater_control::balancing::{BalancePlan, ClusterLoads, Goal, plan_with};
 use highwater_metadata::image::{Image, NodeInfo, PartitionState, Topic};
 use highwater_net::body::open;
-use highwater_node::runtime::BALANCER_SCHEMA;
-use highwater_node::runtime::admin::layout::{ClusterLayout, PartitionLayout};
+use highwater_runtime::BALANCER_SCHEMA;
 
 /// A plan with the layout that it was made for.
 pub(super) struct LayoutPlan {

@@ -14,10 +14,10 @@ use super::{Cli, Command, DevCommand, ServeArgs, Stop, Supervisor};
 use crate::hangup::HeldHangup;
 use crate::logging;
 use highwater_base::error::{ExitStatus, Failure};
+use highwater_config::{AdminAccess, Config, LoadedConfig, LogFormat};
 use highwater_node::api::{Engine, OnCores, Serving, Settings};
-use highwater_node::config::{AdminAccess, Config, LoadedConfig, LogFormat};
-use highwater_node::runtime::boot::Addresses;
-use highwater_node::runtime::signals::StopSignals;
+use highwater_node::boot::Addresses;
+use highwater_node::signals::StopSignals;
 
 /// Runs the `highwater` program as your `main`, with its commands, flags, configuration, log and signals. If the command
 /// line starts a node, `extend` adds your services and protocols to it.

@@ -7,7 +7,7 @@ use std::io::{IsTerminal as _, Write as _, stderr};
 use std::time::{Duration, Instant};
 
 use super::output::printable;
-use highwater_node::config::stray_characters;
+use highwater_config::stray_characters;
 
 /// Interval between updates on a terminal, and between polls of a node.
 const REFRESH: Duration = Duration::from_millis(250);

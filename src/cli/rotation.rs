@@ -13,7 +13,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use highwater_node::config::{Encryption, Secret, Security};
+use highwater_config::{Encryption, Secret, Security};
 
 /// A truncated hash that identifies a secret.
 pub(super) type SecretFingerprint = [u8; 8];

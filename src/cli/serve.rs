@@ -10,7 +10,7 @@ use super::image::{self, NodeConfig};
 use super::marker;
 use super::values::key_and_value;
 use highwater_base::error::Failure;
-use highwater_node::config::{LoadedConfig, LogFormat, Setting, Sources, log_format};
+use highwater_config::{LoadedConfig, LogFormat, Setting, Sources, log_format};
 
 /// The arguments of `highwater serve`, and of `highwater` without a subcommand.
 #[derive(Debug, Args, Default)]

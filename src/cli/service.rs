@@ -18,6 +18,7 @@ use super::output::{TextTable, check_code, count, or_dash, printable, refused, s
 use super::progress::ProgressLine;
 use super::topic::{RESOURCE_TOPIC, leaders, metadata};
 use super::values::{TopicOrPartition, target};
+use highwater_admin::services::ServiceSummary;
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_kafka::messages::cluster::{
     AlterConfigsResource, AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
@@ -29,7 +30,6 @@ use highwater_kafka::messages::metadata::{
 use highwater_kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use highwater_metadata::services::{Purpose, snapshots_of};
 use highwater_metadata::topic_config::{SERVICE, SKIPPED};
-use highwater_node::runtime::admin::services::ServiceSummary;
 
 pub(super) const HELP: &str = "\
 Examples:

@@ -19,13 +19,13 @@ use super::rotation::{RotationStep, SecretFingerprint, fingerprint};
 use super::supervisor_command::{FollowerLagTotals, SupervisorCommand};
 use crate::logging::Logging;
 use highwater_base::error::{ExitStatus, Failure};
+use highwater_config::reload::{self, ConfigDifference};
+use highwater_config::{Config, Mode};
 use highwater_metadata::image::FeatureLevel;
 use highwater_node::api::Client;
-use highwater_node::config::reload::{self, ConfigDifference};
-use highwater_node::config::{Config, Mode};
-use highwater_node::runtime::certificates::Certificates;
-use highwater_node::runtime::signals::StopSignals;
-use highwater_node::runtime::{Command, ask};
+use highwater_node::signals::StopSignals;
+use highwater_runtime::certificates::Certificates;
+use highwater_runtime::{Command, ask};
 
 /// Maximum number of queued operator requests. Further requests are refused.
 const ORDERS_MAX: usize = 16;

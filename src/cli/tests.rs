@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::config_file::read_file;
 use super::values::before;
 use super::*;
-use highwater_node::config::{Sources, load};
+use highwater_config::{Sources, load};
 
 fn command(line: &str) -> Result<Command, clap::Error> {
     Cli::try_parse_from(line.split_whitespace()).map(Cli::into_command)

@@ -12,10 +12,10 @@ use super::connect::KafkaConnection;
 use super::output::{CommandResults, TextTable, check_code, pretty, print, printable, refused};
 use super::progress::warn_of_stray_characters;
 use highwater_base::error::{ExitStatus, Failure};
+use highwater_config::read_password;
 use highwater_kafka::messages::security::*;
 use highwater_kafka::security::scram::salt_password;
 use highwater_metadata::security::users::{ITERATIONS, Scram};
-use highwater_node::config::read_password;
 
 pub(super) const HELP: &str = "\
 Examples:

@@ -105,7 +105,7 @@ pub(super) fn key_and_value(text: &str) -> Result<(String, String), String> {
 }
 
 pub(super) fn host_port(text: &str) -> Result<String, String> {
-    match highwater_node::config::HostPort::parse(text) {
+    match highwater_config::HostPort::parse(text) {
         Some(at) => Ok(at.to_string()),
         None => Err("expected HOST:PORT, such as n1.example:9093".into()),
     }

@@ -24,6 +24,7 @@ impl<T: Read + Write + Send + Debug> BlockingStream for T {}
 /// A client's TLS settings and login.
 #[derive(Clone, Default)]
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "only TLS reads the files"))]
+#[doc(hidden)]
 pub struct ConnectionSecurity {
     pub tls: bool,
     /// Whether PLAIN may send the password without TLS.
@@ -44,6 +45,7 @@ type PeerVerifier = std::sync::Arc<dyn rustls::client::danger::ServerCertVerifie
 type PeerVerifier = std::convert::Infallible;
 
 #[derive(Clone)]
+#[doc(hidden)]
 pub struct ClientCredentials {
     pub user: String,
     pub password: Zeroizing<String>,
@@ -57,6 +59,7 @@ impl Debug for ClientCredentials {
     }
 }
 
+#[doc(hidden)]
 impl ConnectionSecurity {
     /// Connects to `address`, and performs the TLS handshake if TLS is enabled. `timeout` limits each step.
     pub fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn BlockingStream>, Failure> {
@@ -116,7 +119,7 @@ impl ConnectionSecurity {
     }
 
     #[cfg(feature = "tls")]
-    pub(crate) fn roots(&self) -> Result<rustls::RootCertStore, String> {
+    pub fn roots(&self) -> Result<rustls::RootCertStore, String> {
         let mut roots = rustls::RootCertStore::empty();
         match &self.ca_file {
             Some(path) => roots = crate::pem::Pem::read(path)?.roots()?,

@@ -6,12 +6,17 @@
 
 mod access;
 mod login;
+#[doc(hidden)]
+pub mod pem;
+mod route;
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::{entropy, error};
+use highwater_kafka as kafka;
 use highwater_shards::time::Instant;
 
 use crate::error::{ExitStatus, Failure};
@@ -19,15 +24,18 @@ use crate::kafka::api::{ApiKey, Call, decode_response, request_frame};
 use crate::kafka::messages::api_versions::{ApiVersion, ApiVersionsRequest};
 use access::why_unreachable;
 pub use access::{ANSWER_GRACE, BlockingStream, ClientCredentials, ConnectionSecurity};
+pub use route::{KafkaRoute, NodeClient};
 
 /// Maximum size of a response in bytes, enough for the largest batch that replicas copy.
 pub const ANSWER_BYTES_MAX: usize = 129 << 20;
 /// Ends the error for a larger one.
-pub(crate) const TOO_LARGE: &str = "which is more than this client reads";
+pub const TOO_LARGE: &str = "which is more than this client reads";
+/// The client id in each request.
 pub const CLIENT_ID: &str = "highwater-cli";
 
 /// A connection that knows which API versions the node offers.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct BlockingClient<S> {
     pub stream: S,
     /// A second descriptor of the socket beneath `stream`, for a pipelined connection to wait on.
@@ -112,6 +120,7 @@ impl<S: Read + Write> BlockingClient<S> {
         Ok(self)
     }
 
+    /// Returns the stream beneath.
     #[cfg(feature = "testing")]
     pub fn into_stream(self) -> S {
         self.stream

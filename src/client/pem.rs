@@ -14,7 +14,7 @@ use rustls::{
 };
 use zeroize::Zeroizing;
 
-use crate::config::decode;
+use highwater_base::decode;
 
 #[cfg(not(feature = "tls"))]
 pub const NO_TLS: &str = "this program was built without the feature `tls`";

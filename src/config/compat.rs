@@ -35,7 +35,7 @@ pub static OTHER_KEYS: &[(&str, KeyMapping)] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::keys::KEYS;
+    use crate::keys::KEYS;
 
     #[test]
     fn other_keys_lead_to_keys_and_take_the_name_of_none() {

@@ -22,12 +22,9 @@ const FILE_OVERHEAD_BYTES: u64 = 64 << 10;
 const SPARE_FILES_MORE: u64 = 2;
 
 /// What the two files of each shard's journal may take together before the files get smaller, in bytes.
-#[cfg(any(test, feature = "node"))]
 const EMPTY_JOURNALS_MAX: u64 = 1 << 30;
-#[cfg(any(test, feature = "node"))]
 const FITTED_FILE_MIN: u64 = 4 << 20;
 /// On a disk of up to this size, the journal of the profile `dev` and the metadata would leave little for records.
-#[cfg(any(test, feature = "node"))]
 const TOO_SMALL_FOR_DEV_BYTES: u64 = 128 << 20;
 
 /// Limit on one shard's key map for compaction, in bytes. It holds 67 million keys. The node's memory plan usually
@@ -45,13 +42,8 @@ impl Storage {
     /// Returns these settings with smaller journals, if theirs are the default, or those of the profile `dev`, and
     /// would take much of the disk.
     /// [`Self::batch_bytes_max`] must still be taken from the original, so that it does not depend on the disk.
-    #[cfg(any(test, feature = "node"))]
-    pub(crate) fn fitted(
-        &self,
-        shards: usize,
-        disk_bytes: Option<u64>,
-        profile: Option<super::Profile>,
-    ) -> Self {
+    #[doc(hidden)]
+    pub fn fitted(&self, shards: usize, disk_bytes: Option<u64>, profile: Option<super::Profile>) -> Self {
         let (default, mut fitted) = (Config::default().storage, self.clone());
         let disk_bytes = disk_bytes.unwrap_or(u64::MAX);
         let dev = profile.filter(|it| *it == super::Profile::Dev && disk_bytes <= TOO_SMALL_FOR_DEV_BYTES);
@@ -219,9 +211,9 @@ mod tests {
     use highwater_shards::log::journal::{Journal, JournalStart};
 
     use super::*;
-    use crate::config::{Setting, Sources, load};
     use crate::metadata::image::Image;
     use crate::metadata::topic_config::{ConfigSource, describe_cluster};
+    use crate::{Setting, Sources, load};
 
     fn with(settings: &[(&str, &str)]) -> Option<Config> {
         let flag = |(path, value): &(&str, &str)| Setting {

@@ -17,7 +17,7 @@ pub fn parse(path: &Path, text: &str, home: Option<OsString>) -> Result<BTreeMap
 }
 
 /// Like [`parse`], for a file that may have `more_keys`.
-pub(crate) fn parse_with(
+pub fn parse_with(
     path: &Path,
     text: &str,
     home: Option<OsString>,

@@ -7,23 +7,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::Cores;
+use super::{CoreId, Cores};
 use crate::metadata::collect::Collect as _;
-
-/// A CPU core, identified by its number in the kernel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CoreId(pub u16);
-
-impl CoreId {
-    /// The highest core number. Linux supports at most 8192 CPUs.
-    pub const MAX: Self = Self(8191);
-}
-
-impl fmt::Display for CoreId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// Parses a list of cores in the kernel's format, such as `0-3,6`, and keeps its order. Empty text gives an empty
 /// list. Returns `None` if the text is malformed or lists more than 8192 cores.

@@ -62,7 +62,7 @@ const COMPARED: [&str; 11] = [
 ];
 
 /// Returns the key that a declared setting comes from.
-pub(crate) fn key_of(name: &str) -> &str {
+pub fn key_of(name: &str) -> &str {
     AGREED.iter().find(|(own, _)| *own == name).map_or(name, |(_, key)| key)
 }
 
@@ -79,7 +79,7 @@ pub fn authority_of(key: &str) -> Authority {
 }
 
 /// Returns a declared value as a file spells it.
-pub(crate) fn spelled(name: &str, value: &str) -> String {
+pub fn spelled(name: &str, value: &str) -> String {
     match (name, value.parse::<f64>()) {
         ("min.cleanable.dirty.ratio", Ok(ratio)) => (ratio * 1000.0).round().to_string(),
         _ if value == "-1" => "none".into(),
@@ -89,7 +89,8 @@ pub(crate) fn spelled(name: &str, value: &str) -> String {
 
 impl Config {
     /// Returns what a node with this configuration declares, if its program runs no service.
-    pub(crate) fn declaration(&self) -> Declaration {
+    #[doc(hidden)]
+    pub fn declaration(&self) -> Declaration {
         let (limits, remote) = (&self.cluster.client_limits, &self.storage.remote);
         let mut declaration = Declaration::of(&self.topic_defaults());
         declaration.bucket = remote.url.as_ref().map(|url| url.trim_end_matches('/').to_owned());
@@ -115,7 +116,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::shape::RawSetting;
+    use crate::shape::RawSetting;
 
     fn declared_with(path: &str, value: &str) -> Option<Declaration> {
         let (key, mut config) = (KEYS.iter().find(|key| key.path == path).expect(path), Config::default());

@@ -191,11 +191,11 @@ fn is_loopback(host: &str) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use crate::config::{Config, Mode, Roles, Sources, load, render_effective, render_reference};
+    use crate::{Config, Mode, Roles, Sources, load, render_effective, render_reference};
 
     const SECRET: &str = "0123456789abcdef0123";
 
-    fn try_load(text: &str) -> Result<crate::config::LoadedConfig, String> {
+    fn try_load(text: &str) -> Result<crate::LoadedConfig, String> {
         let file = Some(("highwater.yaml".to_owned(), text.to_owned()));
         load(&Sources { file, ..Sources::default() }).map_err(|problems| problems.to_string())
     }
@@ -326,7 +326,7 @@ mod tests {
     #[test]
     fn the_secret_is_not_repeated_anywhere() {
         const WRONG: &str = "tooshort-XYZ";
-        let flag = |path: &str, value: &str| crate::config::Setting {
+        let flag = |path: &str, value: &str| crate::Setting {
             path: path.into(),
             value: value.into(),
             flag: format!("--set {path}={value}"),

@@ -10,8 +10,9 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 
+use super::CoreId;
 use super::Topology;
-use super::cores::{CoreId, CorePlan, HostCpus, parse_cores};
+use super::cores::{CorePlan, HostCpus, parse_cores};
 use crate::metadata::collect::Collect as _;
 
 /// Maximum size in bytes of a file in /proc or /sys. Larger files are ignored. In practice, these
@@ -50,7 +51,8 @@ impl HostCpus {
     }
 
     /// Locks each free, usable core, and adds the others to `claimed`.
-    pub(crate) fn claim(&mut self) -> CoreClaims {
+    #[doc(hidden)]
+    pub fn claim(&mut self) -> CoreClaims {
         let mut claims = CoreClaims::default();
         // Two nodes that start together may each lock only some of the cores. Each then finds cores taken and
         // leaves its threads unpinned, which is safe.

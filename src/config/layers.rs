@@ -163,15 +163,14 @@ pub fn load(sources: &Sources) -> Result<LoadedConfig, Problems> {
 }
 
 /// Checks each key and value, but not whether they contradict each other.
-#[cfg(feature = "node")]
-pub(crate) fn check_values(sources: &Sources) -> Result<(), Problems> {
+pub fn check_values(sources: &Sources) -> Result<(), Problems> {
     let mut reader = LayerReader::of(super::host::host_name(), sources);
     reader.is_incomplete = true;
     reader.finish().map(drop)
 }
 
 /// Like [`load`], with `host` as the host name.
-pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<LoadedConfig, Problems> {
+pub fn load_on(host: Option<String>, sources: &Sources) -> Result<LoadedConfig, Problems> {
     LayerReader::of(host, sources).finish_with_profile()
 }
 
@@ -243,7 +242,6 @@ pub fn check(config: &Config) -> Result<LoadedConfig, Problems> {
 }
 
 /// Returns the default configuration with a profile applied.
-#[cfg(any(test, feature = "node"))]
 pub(super) fn of_profile(profile: Profile) -> Config {
     with_profile(
         Config { profile: Some(profile), ..Config::default() },
@@ -292,7 +290,7 @@ fn is_cli_variable(name: &str) -> bool {
 /// container in the Service's namespace. For example, a Service named `highwater` produces
 /// `HIGHWATER_SERVICE_HOST`, `HIGHWATER_PORT=tcp://10.0.0.1:9092`, `HIGHWATER_PORT_9092_TCP_ADDR` and more.
 /// Docker's links set the same kinds of variables.
-pub(super) fn is_kubernetes_service_var(name: &str, value: &str) -> bool {
+pub fn is_kubernetes_service_var(name: &str, value: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();
     let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
     match words.as_slice() {

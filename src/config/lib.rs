@@ -1,14 +1,8 @@
 //! A node's configuration, with one type for each section.
 //!
-//! [`load`] builds a [`Config`] from four layers. Later layers override earlier ones:
-//!
-//! 1. the built-in defaults, adjusted by a profile if one is selected
-//! 2. the configuration file
-//! 3. environment variables
-//! 4. command-line flags
-//!
 //! The `keys` module lists all keys in one table. The table drives parsing, spelling suggestions, environment
-//! variable names and `config show-default`. To add a key, add one table entry and one field in this file.
+//! variable names and `config show-default`. To add a key, add one table entry and one field in this file. Users see a
+//! new type once `highwater::config` lists it.
 //!
 //! Only the `host` and `secret` submodules do I/O. This module runs on the main thread, at startup and on each
 //! reload.
@@ -21,17 +15,17 @@ mod components;
 #[doc(hidden)]
 pub mod context;
 mod cores;
-#[cfg(feature = "node")]
 #[doc(hidden)]
 pub mod declared;
 mod forming;
-#[doc(hidden)]
-pub mod from_kafka;
 mod host;
 mod host_name;
-mod keys;
-mod layers;
-mod listeners;
+#[doc(hidden)]
+pub mod keys;
+#[doc(hidden)]
+pub mod layers;
+#[doc(hidden)]
+pub mod listeners;
 mod memory;
 mod mirror;
 mod peers;
@@ -43,8 +37,10 @@ pub mod reload;
 mod remote;
 mod render;
 mod secret;
-mod shape;
-mod text;
+#[cfg(feature = "node")]
+mod serving;
+#[doc(hidden)]
+pub mod shape;
 mod topology;
 mod unexpanded;
 #[doc(hidden)]
@@ -57,6 +53,10 @@ use std::time::Duration;
 pub use highwater_shards::ids::NodeId;
 use highwater_shards::log::journal::OnDamage;
 use highwater_shards::mail::Durability;
+use {
+    highwater_control as control, highwater_gossip as swim, highwater_kafka as kafka,
+    highwater_metadata as metadata,
+};
 
 pub use self::redaction::redact;
 #[doc(inline)]
@@ -64,14 +64,13 @@ pub use crate::control::balancing::{BalanceMode, BalancerConfig};
 pub use admin::AdminAccess;
 pub use broker::ClientLimits;
 pub use clients::{ClientSecurity, OAuth};
-pub use cores::CoreId;
 pub use cores::{CoreError, CorePlan, HostCpus};
 pub use cores::{parse_cores, show_cores};
 pub use forming::can_be_told;
 use forming::{Contradictions, port_conflict};
+pub use highwater_base::{CoreId, decode};
 pub use host::{CoreClaims, memory_limit};
-#[cfg(feature = "node")]
-pub(crate) use layers::check_values;
+pub use layers::check_values;
 pub use layers::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name, load_over, own_keys};
 pub use layers::{
     ENV_CONFIG, ENV_PREFIX, LoadedConfig, Setting, Sources, check, cores_settings, load, log_format,
@@ -84,20 +83,18 @@ pub use peers::{Congestion, Encryption, PeerSecurity, Quic, Tcp, Transport};
 pub use remote::Remote;
 pub use render::{render_effective, render_reference};
 pub use secret::Secret;
-#[cfg(any(feature = "mirror", feature = "remote"))]
-pub(crate) use secret::read_text;
-#[cfg(feature = "node")]
+pub use secret::read_text;
 pub use secret::stray_characters;
 pub use secret::{SECRET_BYTES_MAX, SECRET_BYTES_MIN, read_password};
+#[cfg(feature = "node")]
+pub use serving::Serving;
 pub use shape::HostPort;
 pub use shape::parse_size;
 use shape::show_size;
-pub use text::decode;
 pub use topology::Topology;
 pub use yaml::FILE_BYTES_MAX;
 
 pub use crate::control::Reservation;
-#[cfg(feature = "node")]
 use crate::metadata::image::FeatureLevel;
 use crate::metadata::placement::Placement;
 
@@ -217,10 +214,10 @@ pub struct Cluster {
     pub feature_level_max: Option<u32>,
 }
 
-#[cfg(feature = "node")]
 impl Cluster {
     /// Returns the feature level with which the node registers.
-    pub(crate) fn feature_level(&self) -> FeatureLevel {
+    #[doc(hidden)]
+    pub fn feature_level(&self) -> FeatureLevel {
         let max = self.feature_level_max.and_then(|max| u16::try_from(max).ok());
         max.map_or(FeatureLevel::HIGHEST, FeatureLevel).min(FeatureLevel::HIGHEST)
     }
@@ -683,7 +680,8 @@ impl Default for Config {
 
 impl Log {
     /// Returns a warning for a program that embeds a node and has changed this section.
-    pub(crate) fn ignored_when_embedded(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn ignored_when_embedded(&self) -> Option<String> {
         let warning = "`log` is ignored: an embedded node logs to the `tracing` subscriber of its process";
         (*self != Config::default().log).then(|| warning.to_owned())
     }
@@ -835,7 +833,7 @@ impl Config {
 #[cfg_attr(not(internals), doc(hidden))]
 pub const JOURNAL_FILES_MIN: u64 = 4;
 /// Bytes allowed for the parts of a Produce request other than its record batch. This is a generous estimate.
-const REQUEST_OVERHEAD_BYTES: u64 = 64 << 10;
+pub const REQUEST_OVERHEAD_BYTES: u64 = 64 << 10;
 /// Maximum number of shards per node. If each shard appears as its own Kafka broker (`routing: core`), each node
 /// reserves this many broker ids.
 #[cfg_attr(not(internals), doc(hidden))]

@@ -171,7 +171,7 @@ impl Keywords for ClientAuth {
 }
 
 /// Parses and prints `kafka.listeners`. A flag or an environment variable gives the value as single-line YAML.
-pub(super) struct ListenersShape;
+pub struct ListenersShape;
 
 impl ValueShape for ListenersShape {
     type Value = Vec<Listener>;

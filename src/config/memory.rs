@@ -67,9 +67,11 @@ pub struct Memory {
     /// The length of the largest request, in bytes.
     request: u64,
     /// The bytes for uploads to the bucket and reads from it.
-    pub(crate) bucket: u64,
+    #[doc(hidden)]
+    pub bucket: u64,
     /// The bytes for records on their way from the sources of mirrors.
-    pub(crate) mirror: u64,
+    #[doc(hidden)]
+    pub mirror: u64,
 }
 
 fn size(bytes: u64) -> usize {
@@ -126,8 +128,8 @@ impl Memory {
     }
 
     /// Returns the most shards with which the node would start.
-    #[cfg(feature = "node")]
-    pub(crate) fn shards_max(&self) -> usize {
+    #[doc(hidden)]
+    pub fn shards_max(&self) -> usize {
         size((self.allowed / 4 * 3).saturating_sub(NODE_BYTES) / (SHARD_BYTES + BUFFER_BYTES_MIN))
     }
 

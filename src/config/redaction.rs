@@ -27,9 +27,9 @@ pub(super) fn shown(yaml: String) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::keys::{KEYS, SECTIONS};
-    use crate::config::reload::{differences, effective};
-    use crate::config::{Config, Setting, Sources, layers};
+    use crate::keys::{KEYS, SECTIONS};
+    use crate::reload::{differences, effective};
+    use crate::{Config, Setting, Sources, layers};
 
     /// Returns all that is said of a value, whether it is accepted or refused.
     fn said(path: &str, value: &str) -> String {

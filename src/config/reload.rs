@@ -94,7 +94,7 @@ pub fn set(config: &mut Config, path: &str, value: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Secret;
+    use crate::Secret;
 
     #[test]
     fn a_changed_secret_is_a_difference_and_is_not_shown() {

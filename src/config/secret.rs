@@ -68,8 +68,7 @@ pub fn read_password(path: &Path) -> Result<Zeroizing<String>, String> {
 }
 
 /// Reads a text file of at most `limit` bytes that holds secrets.
-#[cfg(any(feature = "mirror", feature = "remote"))]
-pub(crate) fn read_text(path: &Path, limit: usize) -> Result<Zeroizing<String>, String> {
+pub fn read_text(path: &Path, limit: usize) -> Result<Zeroizing<String>, String> {
     let bytes = read_start(path, limit + 1)?;
     let text = decode(&bytes).map(Zeroizing::new).ok().filter(|_| bytes.len() <= limit);
     text.ok_or_else(|| format!("{} must hold text of at most {limit} bytes", path.display()))
@@ -77,7 +76,6 @@ pub(crate) fn read_text(path: &Path, limit: usize) -> Result<Zeroizing<String>, 
 
 /// Describes what an editor or a shell has probably added to a secret or a password. It cannot be taken away, because
 /// other nodes and stored credentials have it too.
-#[cfg(feature = "node")]
 #[doc(hidden)]
 pub fn stray_characters(secret: &[u8]) -> Option<&'static str> {
     match (secret, str::from_utf8(secret)) {
@@ -89,7 +87,6 @@ pub fn stray_characters(secret: &[u8]) -> Option<&'static str> {
     }
 }
 
-#[cfg(feature = "node")]
 impl super::Security {
     /// Returns a warning for each file whose secret is probably not the one that its author sees.
     #[doc(hidden)]

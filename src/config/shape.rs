@@ -8,8 +8,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::CoreId;
 use super::Reservation;
-use super::cores::CoreId;
 use super::yaml::{YamlNode, YamlValue};
 
 /// A value from a file, an environment variable or a flag, before a [`ValueShape`] has parsed it.
@@ -751,10 +751,10 @@ mod tests {
             "127.0.0.1:1",
             "x:",
         ] {
-            let node = crate::config::yaml::parse(&format!("k: {}\n", quote(original))).unwrap();
-            let crate::config::yaml::YamlValue::Section(entries) = node.value else { panic!("{original:?}") };
+            let node = crate::yaml::parse(&format!("k: {}\n", quote(original))).unwrap();
+            let crate::yaml::YamlValue::Section(entries) = node.value else { panic!("{original:?}") };
             let value = &entries[0].value.value;
-            assert_eq!(*value, crate::config::yaml::YamlValue::Text(original.into()), "{original:?}");
+            assert_eq!(*value, crate::yaml::YamlValue::Text(original.into()), "{original:?}");
         }
     }
 

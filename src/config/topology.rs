@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cores::CoreId;
+use super::CoreId;
 use highwater_shards::sort;
 
 /// What the kernel says about a host's cores. By default all are alike.
@@ -48,7 +48,7 @@ impl Topology {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{CorePlan, Cores, HostCpus};
+    use crate::{CorePlan, Cores, HostCpus};
 
     /// Two sockets with four cores of two threads each. Neighbouring numbers are siblings.
     fn host() -> HostCpus {

@@ -36,7 +36,7 @@ pub(super) fn warnings(path: &str, raw: &RawSetting) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{Sources, load};
+    use crate::{Sources, load};
 
     #[test]
     fn a_value_that_a_shell_would_expand_stays_and_gets_a_warning() {

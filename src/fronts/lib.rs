@@ -1,7 +1,9 @@
 //! The client protocols that a node's shards serve: Kafka, and any custom protocols added by a program that embeds the
 //! node. Each protocol has its own addresses, and all protocols see the same partitions.
 //!
-//! This code runs on each shard's core. It does no I/O and only dispatches calls to the protocols.
+//! [`Fronts`] runs on each shard's core. It does no I/O and only dispatches calls to the protocols.
+
+pub mod shards;
 
 use std::any::Any;
 use std::fmt;
@@ -10,6 +12,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use highwater_host::ShardHost;
+use highwater_kafka::{Kafka, Session as KafkaSession};
+use highwater_metadata::image::Image;
+use highwater_metadata::request::{Reply, Request};
 use highwater_shards::front::{
     Act, ClientCertificate, Cx, Duplex, DuplexEvent, Front, Throttles, VerifiedCertificate,
 };
@@ -19,13 +24,10 @@ use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats, ProtocolStats};
 use highwater_shards::time::Instant;
 
-use crate::kafka::{Kafka, Session as KafkaSession};
-use crate::metadata::image::Image;
-use crate::metadata::request::{Reply, Request};
-
 /// What a node's shards run beside their partitions and the Kafka protocol.
 #[derive(Default)]
-pub(crate) struct ShardExtensions {
+#[doc(hidden)]
+pub struct ShardExtensions {
     pub protocols: Vec<Protocol>,
     /// Makes the host of services, queues and residents, on each shard's thread.
     pub host: Option<Arc<dyn Fn(ShardId) -> ShardHost + Send + Sync>>,
@@ -70,7 +72,8 @@ impl Protocol {
         Self { address, make: Arc::new(make), is_movable: false }
     }
 
-    pub(crate) fn movable(self) -> Self {
+    #[doc(hidden)]
+    pub fn movable(self) -> Self {
         Self { is_movable: true, ..self }
     }
 }

@@ -465,9 +465,9 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::api::process::Process;
-    use crate::api::world::Peer;
     use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+    use crate::process::Process;
+    use crate::world::Peer;
 
     const LAST: i32 = 999;
 

@@ -50,7 +50,8 @@ impl fmt::Debug for Events {
 }
 
 impl Events {
-    pub(super) fn new(env: &HandleEnv) -> Self {
+    #[doc(hidden)]
+    pub fn new(env: &HandleEnv) -> Self {
         let mut images = env.images.clone();
         let seen = Arc::clone(&images.borrow_and_update());
         Self { watcher: ImageWatcher::new(images), seen, queue: VecDeque::new() }

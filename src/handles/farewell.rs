@@ -11,7 +11,7 @@ use highwater_shards::reactor::outside::Gate;
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Default)]
-pub(super) struct Farewell {
+pub struct Farewell {
     has_begun: AtomicBool,
     /// The open sessions that get one, and the longest time that a protocol has asked for.
     sessions: AtomicUsize,

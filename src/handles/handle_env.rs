@@ -7,13 +7,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use highwater_shards::ids::{NodeId, ProducerEpoch, ProducerId};
 use highwater_shards::reactor::outside::Gate;
 use highwater_shards::time::Instant;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use super::Client;
 use super::connection::{ConnectionOptions, PipelinedConnection};
 use super::stop::{OrderlyStop, SharedOutcome};
 use super::timer::{Sleep, Timer};
@@ -34,11 +34,33 @@ use crate::metadata::topic_config::{TopicDefaults, partition_config};
 /// The id under which an idempotent producer writes.
 pub(super) type ProducerIdAndEpoch = (ProducerId, ProducerEpoch);
 
-pub(super) struct HandleEnv {
+/// Puts a question to the node's control core. There is no answer if the node has ended.
+pub type Ask<Q, A> = Box<dyn Fn(Q) -> BoxFuture<'static, Option<A>> + Send + Sync>;
+
+/// Returns an [`Ask`] that sends each question to `commands`, in the form that `command` gives it.
+pub fn asking<C: Send + 'static, Q: 'static, A: Send + 'static>(
+    commands: mpsc::Sender<C>,
+    command: fn(Q, oneshot::Sender<A>) -> C,
+) -> Ask<Q, A> {
+    Box::new(move |question| {
+        let (reply, answer) = oneshot::channel();
+        let (commands, command) = (commands.clone(), command(question, reply));
+        Box::pin(async move {
+            commands.send(command).await.ok()?;
+            answer.await.ok()
+        })
+    })
+}
+
+pub fn deleted_service(name: &str) -> Error {
+    Error::deleted(name).reworded(format!("the service `{name}` was deleted, with its state"))
+}
+
+pub struct HandleEnv {
     pub node: NodeId,
     pub images: watch::Receiver<Arc<Image>>,
     pub gates: Vec<Gate>,
-    pub client: Client,
+    pub control: Ask<Request, Reply>,
     pub defaults: TopicDefaults,
     pub world: Arc<dyn World>,
     pub remote: Option<RemoteEnv>,
@@ -46,7 +68,7 @@ pub(super) struct HandleEnv {
 }
 
 /// What handles have in a process without a node.
-pub(super) struct RemoteEnv {
+pub struct RemoteEnv {
     /// Asks for new metadata after an error, and while a request is overdue.
     pub stale: Arc<Notify>,
     pub overdue: Arc<Notify>,
@@ -60,7 +82,7 @@ pub(super) struct RemoteEnv {
     pub closed: OnceLock<SharedOutcome>,
 }
 
-pub(super) type MetadataLookup = (Option<String>, tokio::sync::oneshot::Sender<Result<()>>);
+pub(super) type MetadataLookup = (Option<String>, oneshot::Sender<Result<()>>);
 
 impl RemoteEnv {
     pub fn look_up(&self, topic: Option<&str>) -> Pending<()> {
@@ -77,7 +99,7 @@ pub(super) const HEDGE_AFTER: Duration = Duration::from_millis(100);
 /// The one setting of a topic that a process without a node asks for.
 pub(super) const BATCH_BYTES_MAX: &str = "max.message.bytes";
 /// How long the creation of a topic may take.
-pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node may take to name a coordinator, and to give out a producer id.
 const FIND_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,7 +131,7 @@ impl HandleEnv {
         self.world.spawn(Box::pin(task));
     }
 
-    pub fn after(&self, time: Duration, job: impl FnOnce() + Send + 'static) -> Timer {
+    pub(crate) fn after(&self, time: Duration, job: impl FnOnce() + Send + 'static) -> Timer {
         Timer::after(&self.world, time, job)
     }
 
@@ -277,7 +299,7 @@ impl HandleEnv {
     pub async fn create_topic(&self, topic: NewTopic) -> Result<()> {
         let create =
             Request::CreateTopics { topics: vec![topic], validate_only: false, timeout: CHANGE_TIMEOUT };
-        match self.client.ask(create).await {
+        match (self.control)(create).await {
             Some(Reply::CreateTopics(mut created)) if created.len() == 1 => {
                 created.remove(0).map(drop).map_err(Error::refused)
             }
@@ -308,7 +330,7 @@ impl HandleEnv {
                 }
             };
         }
-        match self.client.ask(Request::NewProducerId).await {
+        match (self.control)(Request::NewProducerId).await {
             Some(Reply::NewProducerId(identity)) => identity.map_err(Error::refused),
             _ => Err(Error::stopped()),
         }

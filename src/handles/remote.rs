@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
-use tokio::sync::mpsc;
 
 use super::handle_env::HandleEnv;
 use super::process::Process;
@@ -116,22 +115,22 @@ impl Remote {
         })
     }
 
-    /// Like [`Engine::producer`](super::Engine::producer), but `open` blocks until a node has described the topic.
+    /// Like `Engine::producer`, but `open` blocks until a node has described the topic.
     pub fn producer(&self, topic: &str) -> ProducerBuilder {
         ProducerBuilder::new(&self.env, topic)
     }
 
-    /// Like [`Engine::consumer`](super::Engine::consumer), but `open` blocks until a node has described the topic.
+    /// Like `Engine::consumer`, but `open` blocks until a node has described the topic.
     pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
         ConsumerBuilder::new(&self.env, topic)
     }
 
-    /// Like [`Engine::group`](super::Engine::group), but `join` blocks until a node has described the topic.
+    /// Like `Engine::group`, but `join` blocks until a node has described the topic.
     pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
         GroupBuilder::new(&self.env, group, topic)
     }
 
-    /// Like [`Engine::queue`](super::Engine::queue). Blocks until a node has described the topic.
+    /// Like `Engine::queue`. Blocks until a node has described the topic.
     ///
     /// # Errors
     /// When there is no such topic, or the user may not see it.
@@ -146,33 +145,33 @@ impl Remote {
         Pending::begun(async move { env.load_topic(&topic).await.map(|()| builder) })
     }
 
-    /// Like [`Engine::transaction`](super::Engine::transaction). The first record for a topic blocks until a node has
+    /// Like `Engine::transaction`. The first record for a topic blocks until a node has
     /// described it, unless [`Transaction::add_topic`] has asked before.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
         Transaction::open(&self.env, id, HandleRights::ALL)
     }
 
-    /// Like [`Engine::create_topic`](super::Engine::create_topic).
+    /// Like `Engine::create_topic`.
     pub fn create_topic(&self, topic: super::Topic) -> Pending<()> {
         topic_changes::create(&self.env, topic)
     }
 
-    /// Like [`Engine::ensure_topic`](super::Engine::ensure_topic).
+    /// Like `Engine::ensure_topic`.
     pub fn ensure_topic(&self, topic: super::Topic) -> Pending<()> {
         topic_changes::ensure(&self.env, topic)
     }
 
-    /// Like [`Engine::delete_topic`](super::Engine::delete_topic).
+    /// Like `Engine::delete_topic`.
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
         topic_changes::delete(&self.env, name)
     }
 
-    /// Like [`Engine::trim`](super::Engine::trim).
+    /// Like `Engine::trim`.
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
         topic_changes::trim(&self.env, topic, partition, before)
     }
 
-    /// Finishes what the handles of this client and its clones have accepted, as [`Engine::stop`](super::Engine::stop)
+    /// Finishes what the handles of this client and its clones have accepted, as `Engine::stop`
     /// does, and then ends them. Dropping a `Remote` ends no handle.
     pub fn close(&self) -> Pending<()> {
         close(&self.env)
@@ -205,14 +204,12 @@ pub(super) fn close(env: &Arc<HandleEnv>) -> Pending<()> {
 /// Starts the tasks of a process without a node. They end with its last handle.
 pub(super) fn start(world: Arc<dyn World>, addresses: Vec<String>) -> Arc<HandleEnv> {
     let (remote, images) = remote_metadata::start(&world, addresses);
-    // It has no control core to ask.
-    let (commands, _) = mpsc::channel(1);
     Arc::new(HandleEnv {
         // No broker's id is that large.
         node: NodeId(u32::MAX),
         images,
         gates: Vec::new(),
-        client: super::Client { commands },
+        control: Box::new(|_| Box::pin(async { None })),
         defaults: Default::default(),
         world,
         remote: Some(remote),

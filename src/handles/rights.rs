@@ -11,7 +11,7 @@ use crate::metadata::request::ConfigChange;
 use crate::metadata::security::authorizer::Subject;
 
 #[derive(Clone, Debug)]
-pub(super) struct HandleRights(Option<Arc<Subject>>);
+pub struct HandleRights(Option<Arc<Subject>>);
 
 impl HandleRights {
     /// Those of the program itself. The nodes check a remote client.

@@ -5,35 +5,35 @@ use std::sync::Arc;
 use highwater_shards::ids::NodeId;
 use highwater_shards::mail::{Op, Token};
 use highwater_shards::reactor::outside::Answers;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
-use super::handle_env::HandleEnv;
+use super::handle_env::{HandleEnv, asking};
 use super::rights::HandleRights;
 use super::routes::LeaderRoutes;
 use super::service::{Service, ServiceHandle};
 use super::world::World;
-use super::{Client, ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote};
+use super::{ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote};
 use crate::handle::{Pending, Result};
 use crate::metadata::image::{Image, Topic};
+use crate::metadata::request::{Reply, Request};
 use crate::metadata::topic_config::TopicDefaults;
-use crate::runtime::Command;
 
 /// Opens handles as an `Engine` or a `Remote` does.
 #[derive(Clone, Debug)]
 pub struct Handles(Arc<HandleEnv>);
 
 impl Handles {
-    /// For a node. It has stopped once the sender of `images` is dropped. `commands` gets only `Command::Request`.
+    /// For a node. It has stopped once the sender of `images` is dropped.
     pub fn on_node(
         world: Arc<dyn World>,
         node: NodeId,
         images: watch::Receiver<Arc<Image>>,
-        commands: mpsc::Sender<Command>,
+        requests: mpsc::Sender<(Request, oneshot::Sender<Reply>)>,
         defaults: TopicDefaults,
     ) -> Self {
-        let client = Client { commands };
+        let control = asking(requests, |request, reply| (request, reply));
         let (gates, remote, stop) = Default::default();
-        Self(Arc::new(HandleEnv { node, images, gates, client, defaults, world, remote, stop }))
+        Self(Arc::new(HandleEnv { node, images, gates, control, defaults, world, remote, stop }))
     }
 
     /// For a process without a node, which dials these addresses first.

@@ -34,7 +34,7 @@ pub(super) enum Undone {
     Leaving(String),
 }
 
-pub(super) struct OrderlyStop {
+pub struct OrderlyStop {
     /// Changes only under the lock of `open`.
     has_begun: AtomicBool,
     timeout_ms: AtomicU64,
@@ -58,7 +58,7 @@ impl OrderlyStop {
     }
 
     /// Has the stop wait for `work`. Fails if the stop has begun.
-    pub fn register(&self, work: &Arc<impl AcceptedWork + 'static>) -> Result<()> {
+    pub(crate) fn register(&self, work: &Arc<impl AcceptedWork + 'static>) -> Result<()> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if self.has_begun() {
             return Err(Error::stopped());
@@ -114,7 +114,7 @@ impl OrderlyStop {
 
 /// The outcome of a stop, for any number of callers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SharedOutcome(tokio::sync::watch::Sender<Option<Result<()>>>);
+pub struct SharedOutcome(tokio::sync::watch::Sender<Option<Result<()>>>);
 
 impl SharedOutcome {
     /// Only the first outcome counts.

@@ -29,6 +29,11 @@ use crate::metadata::request::{Reply, Request, Why};
 pub struct Store(pub(super) Arc<HandleEnv>);
 
 impl Store {
+    #[doc(hidden)]
+    pub fn new(env: &Arc<HandleEnv>) -> Self {
+        Self(Arc::clone(env))
+    }
+
     /// Returns the value of `key`, if it has one.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Pending<Option<Bytes>> {
         let key = owned(key);
@@ -160,7 +165,7 @@ impl<T> Future for Upcoming<'_, T> {
 
 /// Commits `op`, and waits until this node has applied it. Returns `false` if a compare-and-set did not match.
 async fn commit(env: &HandleEnv, op: StoreOp) -> Result<bool> {
-    let Some(Reply::Store(result)) = env.client.ask(Request::Store(op)).await else {
+    let Some(Reply::Store(result)) = (env.control)(Request::Store(op)).await else {
         return Err(Error::stopped().unknown());
     };
     match result {

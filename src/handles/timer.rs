@@ -50,7 +50,7 @@ impl Drop for Timer {
 
 /// Is ready after a time, in any runtime. It has a timer only from its first poll on.
 #[must_use = "nothing waits before it is polled"]
-pub(super) struct Sleep {
+pub struct Sleep {
     world: Arc<dyn World>,
     until: Instant,
     timer: Option<(Timer, Arc<(AtomicBool, AtomicWaker)>)>,

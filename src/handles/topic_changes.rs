@@ -30,7 +30,7 @@ fn in_background(env: &HandleEnv, change: impl Future<Output = Result<()>> + Sen
     outcome
 }
 
-pub(super) fn create(env: &Arc<HandleEnv>, Topic(topic): Topic) -> Pending<()> {
+pub fn create(env: &Arc<HandleEnv>, Topic(topic): Topic) -> Pending<()> {
     let (env, own, name) = (Arc::clone(env), Arc::clone(env), topic.name.clone());
     let created = match env.remote {
         Some(_) => in_background(&env, remote_changes::create_topic(own, topic)),
@@ -42,7 +42,7 @@ pub(super) fn create(env: &Arc<HandleEnv>, Topic(topic): Topic) -> Pending<()> {
     })
 }
 
-pub(super) fn ensure(env: &Arc<HandleEnv>, topic: Topic) -> Pending<()> {
+pub fn ensure(env: &Arc<HandleEnv>, topic: Topic) -> Pending<()> {
     let (env, name) = (Arc::clone(env), topic.0.name.clone());
     let created = create(&env, topic);
     Pending::new(async move {
@@ -70,14 +70,14 @@ pub(super) async fn create_declared(env: Arc<HandleEnv>, Topic(mut topic): Topic
     }
 }
 
-pub(super) fn delete(env: &Arc<HandleEnv>, name: &str) -> Pending<()> {
+pub fn delete(env: &Arc<HandleEnv>, name: &str) -> Pending<()> {
     let (env, name) = (Arc::clone(env), name.to_owned());
     if env.remote.is_some() {
         return in_background(&env, remote_changes::delete_topic(Arc::clone(&env), name));
     }
     Pending::begun(async move {
         let topics = vec![TopicRef::Name(name)];
-        match env.client.ask(Request::DeleteTopics { topics, timeout: CHANGE_TIMEOUT }).await {
+        match (env.control)(Request::DeleteTopics { topics, timeout: CHANGE_TIMEOUT }).await {
             Some(Reply::DeleteTopics(mut all)) if all.len() == 1 => {
                 all.remove(0).map(drop).map_err(Error::refused)
             }
@@ -86,7 +86,7 @@ pub(super) fn delete(env: &Arc<HandleEnv>, name: &str) -> Pending<()> {
     })
 }
 
-pub(super) fn trim(env: &Arc<HandleEnv>, topic: &str, partition: u32, before: u64) -> Pending<()> {
+pub fn trim(env: &Arc<HandleEnv>, topic: &str, partition: u32, before: u64) -> Pending<()> {
     let (own, name, deadline) = (Arc::clone(env), topic.to_owned(), env.now() + CHANGE_TIMEOUT);
     let before = Some(Offset(before.min(i64::MAX as u64)));
     in_background(env, async move {
@@ -116,7 +116,7 @@ pub(super) fn trim(env: &Arc<HandleEnv>, topic: &str, partition: u32, before: u6
     })
 }
 
-pub(super) fn move_leader(env: &Arc<HandleEnv>, topic: &str, partition: u32, to: NodeId) -> Pending<()> {
+pub fn move_leader(env: &Arc<HandleEnv>, topic: &str, partition: u32, to: NodeId) -> Pending<()> {
     let (own, partition) =
         (Arc::clone(env), PartitionRef { topic: topic.to_owned(), index: PartitionIndex(partition) });
     in_background(env, async move {
@@ -124,7 +124,7 @@ pub(super) fn move_leader(env: &Arc<HandleEnv>, topic: &str, partition: u32, to:
         let replicas = Some(replicas_led_by(&env, &partition, to)?);
         // Otherwise the lead would soon go back to the preferred replica.
         let partitions = vec![Reassignment { partition: partition.clone(), replicas }];
-        match env.client.ask(Request::Reassign { partitions, timeout }).await {
+        match (env.control)(Request::Reassign { partitions, timeout }).await {
             Some(Reply::Reassign(mut all)) if all.len() == 1 => all.remove(0).map_err(Error::refused)?,
             _ => return Err(Error::stopped()),
         }
@@ -133,7 +133,7 @@ pub(super) fn move_leader(env: &Arc<HandleEnv>, topic: &str, partition: u32, to:
             partitions: Some(vec![partition.clone()]),
             timeout,
         };
-        let Some(Reply::ElectLeaders(elected)) = env.client.ask(elect).await else {
+        let Some(Reply::ElectLeaders(elected)) = (env.control)(elect).await else {
             return Err(Error::stopped());
         };
         match elected.and_then(|all| all.into_iter().try_for_each(|(_, elected)| elected)) {

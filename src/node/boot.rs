@@ -10,37 +10,37 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use highwater_shards::reactor::boot::{Executors, start_with};
+use highwater_shards::reactor::boot::Executors;
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::reactor::outside::Gate;
 use tokio::sync::{mpsc, watch};
 
-#[cfg_attr(not(internals), doc(hidden))]
-pub use super::ask;
-use super::certificates::Certificates;
-use super::cluster::balancer::BalancerSetup;
-use super::cluster::{ClusterSetup, ControlAffinity, PeersSetup};
-use super::control_core::{self, ControlCore};
-use super::core_mask::{CoreMask, can_pin_to};
-use super::data_dir::{DataDir, mounts};
-use super::io_backend::{IoStatus, executors_of};
-use super::logins::LoginSetup;
 use super::metadata_files::{self, MetadataFiles, MetadataRemedy};
-use super::owner::DataDirOwner;
 use super::reshard::{StoredHandoffNotes, reshard};
 use super::shard_count::{self, ProcessLimits};
 use super::shards::{disk_space, entropy, shard_setups};
-use super::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
 use crate::config::{Config, CoreClaims, CorePlan, HostCpus, LoadedConfig, Memory, Mode, memory_limit};
 use crate::control::forming::{ClusterId, Founders, Member};
 use crate::control::lease::LeaseDurations;
 use crate::control::{Control, ControlConfig, Reservations};
+use crate::core_mask::{CoreMask, can_pin_to};
 use crate::error::{ExitStatus, Failure};
+use crate::fronts::{Protocol, ShardExtensions, shards::start_shards};
 use crate::metadata::command::RegisterNode;
 use crate::metadata::image::{Capabilities, Endpoint, Image, Incarnation};
 use crate::raft::{self, RaftConfig};
-use crate::runtime::fronts::{Protocol, ShardExtensions};
+#[cfg_attr(not(internals), doc(hidden))]
+pub use crate::runtime::ask;
+use crate::runtime::certificates::Certificates;
+use crate::runtime::cluster::balancer::BalancerSetup;
+use crate::runtime::cluster::{ClusterSetup, ControlAffinity, PeersSetup};
+use crate::runtime::control_core::{self, ControlCore};
+use crate::runtime::data_dir::{DataDir, mounts};
+use crate::runtime::io_backend::{IoStatus, executors_of};
+use crate::runtime::logins::LoginSetup;
+use crate::runtime::owner::DataDirOwner;
+use crate::runtime::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
 use crate::store::Identity;
 
 /// Maximum number of protocols that an embedding program can add to a node.
@@ -98,7 +98,7 @@ pub fn check_files(config: &Config) -> Vec<String> {
         config.security.secret().err().filter(|_| has_peers),
         config.security.next_secret().err().filter(|_| has_peers),
         #[cfg(feature = "remote")]
-        super::bucket::check(&config.storage.remote),
+        crate::runtime::bucket::check(&config.storage.remote),
         DataDir::obstacle(&config.storage.data_dir),
     ];
     problems.into_iter().flatten().collect()
@@ -174,7 +174,7 @@ pub(crate) fn boot_extended(
     extensions: &ShardExtensions,
     executors: Option<Executors>,
 ) -> Result<(Node, Incarnation), NodeError> {
-    CoreMask::for_start(plan)
+    CoreMask::for_start(&plan.shards)
         .run(|| boot_on_this_thread(config, plan, extensions, executors))
         .map_err(no_thread)?
 }
@@ -189,7 +189,7 @@ fn boot_on_this_thread(
     extensions: &ShardExtensions,
     executors: Option<Executors>,
 ) -> Result<(Node, Incarnation), NodeError> {
-    let helpers = CoreMask::for_helpers(plan);
+    let helpers = CoreMask::for_helpers(&plan.shards);
     let listening = extensions.protocols.iter().filter(|protocol| protocol.address.is_some()).count();
     if listening > PROTOCOLS_MAX {
         let why = format!("a node serves at most {PROTOCOLS_MAX} protocols of the program, not {listening}");
@@ -229,7 +229,7 @@ fn boot_on_this_thread(
         cluster_to_rejoin,
     } = metadata_files::open(config, &data_dir)?;
     #[cfg(feature = "remote")]
-    let bucket = super::bucket::OpenedBucket::new(&config.storage.remote, storage.is_new())?;
+    let bucket = crate::runtime::bucket::OpenedBucket::new(&config.storage.remote, storage.is_new())?;
     mounts::record(data_dir.path());
     let first_id = metadata_files::first_producer_id_after_restore(data_dir.path(), &image);
     let (disk, is_new) = (storage.disk(), storage.is_new());
@@ -260,7 +260,7 @@ fn boot_on_this_thread(
         Mode::Cluster => Some(PeersSetup::listen(config)?),
     };
     let setups = shard_setups(config, plan, &data_dir, &space, (&image, &arrivals), extensions)?;
-    let shards = start_with(&executors, io.backend(), setups)?.cancelled_on_drop();
+    let shards = start_shards(&executors, io.backend(), setups)?.cancelled_on_drop();
     for (listener, tls) in certificates.take_updates() {
         for link in &shards.links {
             let sent = link.hand_over(ToDriver::SetTls { listener, tls: Arc::clone(&tls) });
@@ -353,7 +353,7 @@ fn boot_on_this_thread(
         data_dir,
     };
     #[cfg(feature = "metrics")]
-    let local = super::admin::LocalQueryHandler::new(
+    let local = highwater_admin::LocalQueryHandler::new(
         config,
         io,
         &plan.shards,
@@ -364,7 +364,7 @@ fn boot_on_this_thread(
     );
     #[cfg(feature = "remote")]
     let local = {
-        let start = |opened: super::bucket::OpenedBucket| {
+        let start = |opened: crate::runtime::bucket::OpenedBucket| {
             opened.start((config, plan, memory.bucket), &gates, &commands, images.clone())
         };
         local.with_bucket(
@@ -373,14 +373,19 @@ fn boot_on_this_thread(
     };
     #[cfg(feature = "mirror")]
     let local = local.with_mirrors(
-        super::mirror::MirrorHandle::start((config, plan, memory.mirror), &gates, &commands, images.clone())
-            .map_err(|error| NodeError::Resources(error.to_string()))?,
+        crate::runtime::mirror::MirrorHandle::start(
+            (config, plan, memory.mirror),
+            &gates,
+            &commands,
+            images.clone(),
+        )
+        .map_err(|error| NodeError::Resources(error.to_string()))?,
     );
     #[cfg(feature = "metrics")]
     let start_admin =
-        super::admin::prepare(config, admin, local, commands.clone(), images.clone(), &core.certificates);
+        highwater_admin::prepare(config, admin, local, commands.clone(), images.clone(), &core.certificates);
     #[cfg(not(feature = "metrics"))]
-    let start_admin = Ok;
+    let start_admin = Box::new(Ok);
     let pin = ControlAffinity { to: plan.control.map(|core| usize::from(core.0)), helpers };
     let remedy = MetadataRemedy::of(config);
     let control = helpers

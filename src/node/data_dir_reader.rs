@@ -10,8 +10,8 @@ use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::disk::{DiskError, FileName, FileNo, FolderName};
 use highwater_shards::log::storage::claims::NodeFiles;
 
-use super::data_dir::DataDir;
 use crate::metadata::collect::Collect as _;
+use crate::runtime::data_dir::DataDir;
 
 pub(super) struct DataDirReader<'a>(pub &'a DataDir);
 

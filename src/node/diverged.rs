@@ -17,14 +17,14 @@ use std::path::Path;
 use highwater_shards::ids::ShardId;
 use highwater_shards::log::disk::FolderName;
 
-use super::NodeError;
-use super::data_dir::{DataDir, mounts};
-use super::owner::DataDirOwner;
 use super::reshard::flush_journals;
 use super::shards::entropy;
 use crate::config::Config;
 use crate::metadata::image::DiskId;
 use crate::raft;
+use crate::runtime::NodeError;
+use crate::runtime::data_dir::{DataDir, mounts};
+use crate::runtime::owner::DataDirOwner;
 use crate::store::{self, StoreConfig};
 
 /// Name of a file in the Raft folder, so that it leaves together with the old metadata.

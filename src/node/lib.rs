@@ -1,45 +1,22 @@
-//! A Highwater node: its settings, the drivers that run it, and the handles of the program that embeds it.
+//! Starts and stops a Highwater node, and joins its parts. No record passes through this code.
 //!
 //! Use it through the `highwater` crate, which shows what is supported.
 
-#[cfg(feature = "node")]
 pub mod api;
-#[cfg(feature = "node")]
-#[doc(hidden)]
-pub mod client;
-pub mod config;
-#[cfg(feature = "node")]
-mod pem;
-#[cfg(feature = "node")]
-pub mod runtime;
-/// The driver of gossip, which needs no node.
-#[cfg(all(feature = "swim", not(feature = "node")))]
-pub mod runtime {
-    pub mod swim;
-}
-#[cfg(feature = "node")]
+pub mod boot;
+mod data_dir_reader;
+mod diverged;
+mod metadata_files;
+mod reshard;
+mod shard_count;
+mod shards;
+#[cfg_attr(not(internals), doc(hidden))]
+pub mod signals;
 pub mod testing;
 
-// The crates beneath have the paths here that users know from `highwater`.
-#[cfg(feature = "swim")]
-use highwater_base::entropy;
-#[cfg(feature = "metrics")]
-use highwater_base::text;
-#[cfg(feature = "node")]
-use highwater_base::{descriptors, error, handle};
-#[cfg(feature = "glommio")]
-#[allow(unused_imports, reason = "for links in the documentation")]
-use highwater_shards::reactor::glommio;
-#[cfg(feature = "node")]
-#[allow(unused_imports, reason = "for links in the documentation")]
+use highwater_base::{core_mask, entropy, error, handle};
 use {
-    api::*,
-    config::{Config, Cores},
-    handle::Result,
+    highwater_config as config, highwater_control as control, highwater_fronts as fronts,
+    highwater_kafka as kafka, highwater_metadata as metadata, highwater_raft as raft,
+    highwater_runtime as runtime, highwater_store as store,
 };
-use {
-    highwater_control as control, highwater_gossip as swim, highwater_kafka as kafka,
-    highwater_metadata as metadata,
-};
-#[cfg(feature = "node")]
-use {highwater_groups as groups, highwater_net as net, highwater_raft as raft, highwater_store as store};

@@ -12,10 +12,7 @@ use std::path::{Path, PathBuf};
 use highwater_shards::ids::{NodeId, ProducerId};
 use highwater_shards::reactor::clock::wall_ms;
 
-use super::NodeError;
-use super::data_dir::{DataDir, OLDER_COPY, RESTORED, is_fixed_by_replacing, mounts};
 use super::diverged::set_logs_aside;
-use super::owner::{self, DataDirOwner};
 use super::shards::entropy;
 use crate::config::{Config, Mode};
 use crate::control::forming::wire::JoinRefusal;
@@ -24,6 +21,9 @@ use crate::control::membership::{VACANT, disk_beside, share_logs};
 use crate::error::ExitStatus;
 use crate::metadata::image::{DiskId, Image, Incarnation};
 use crate::raft::{self, RaftError};
+use crate::runtime::NodeError;
+use crate::runtime::data_dir::{DataDir, OLDER_COPY, RESTORED, is_fixed_by_replacing, mounts};
+use crate::runtime::owner::{self, DataDirOwner};
 use crate::store::{self, FILE_NAME, StoreConfig, StoreError};
 
 const AHEAD: &str = "metadata.redb-ahead";
@@ -269,7 +269,7 @@ impl MetadataRemedy {
 }
 
 fn damaged(message: String, status: ExitStatus) -> NodeError {
-    NodeError::MetadataDamaged { message, status }
+    NodeError::metadata_damaged(message, status)
 }
 
 fn failed(error: io::Error) -> NodeError {

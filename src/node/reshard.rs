@@ -34,18 +34,18 @@ use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, R
 use highwater_shards::log::disk::FileNo;
 use highwater_shards::log::journal::LogPosition;
 use highwater_shards::mail::{FromControl, ToControl};
-use highwater_shards::reactor::boot::{Shards, start};
+use highwater_shards::reactor::boot::{Executors, Shards};
 use highwater_shards::sort;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::NodeError;
-use super::data_dir::{DataDir, mounts};
-use super::shards::{check_exit, disk_space, entropy, shard_setups};
+use super::shards::{disk_space, entropy, shard_setups};
 use crate::config::{Config, CorePlan};
 use crate::control::{Input, KeepId, ShardLoad};
+use crate::fronts::{Fronts, shards::start_shards};
 use crate::handle::block_on;
 use crate::metadata::image::Image;
-use crate::runtime::fronts::Fronts;
+use crate::runtime::data_dir::{DataDir, mounts};
+use crate::runtime::{NodeError, check_exit};
 use crate::store::{Store, StoreEvent};
 
 type DamageByPartition = BTreeMap<PartitionId, Damage>;
@@ -137,7 +137,7 @@ pub(super) fn flush_journals(
     let space = disk_space(config, shards, data_dir);
     let mut setups = shard_setups(config, &plan, data_dir, &space, homes, &Default::default())?;
     setups.iter_mut().for_each(|setup| setup.listen.clear());
-    stop_in_order(start(setups)?)?;
+    stop_in_order(start_shards(&Executors::None, Executors::None.backend(None)?.0, setups)?)?;
     collect(data_dir, shards)
 }
 

@@ -1,9 +1,7 @@
 //! Creates the settings with which the shards of a node are started.
 
 use std::collections::BTreeSet;
-
 use std::sync::Arc;
-use std::time::Duration;
 
 use highwater_shards::handoff::{HandoffNote, ShardPlacements};
 use highwater_shards::ids::{PartitionId, ShardId};
@@ -11,19 +9,18 @@ use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::log::storage::claims::check_homes;
 use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::log::storage::{OwnedPartitions, StorageConfig};
-use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
+use highwater_shards::reactor::boot::{Listen, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
-use highwater_shards::shard::{BoxedHost, Fairness, Shard, ShardConfig};
-use highwater_shards::tier::Histories;
+use highwater_shards::shard::{Fairness, Shard, ShardConfig};
 
-use super::data_dir::DataDir;
-use super::fronts::{Fronts, ShardExtensions};
-use super::{NodeError, data_dir_reader, listeners};
+use super::data_dir_reader;
 use crate::config::{Config, CorePlan, Memory, memory_limit};
+use crate::fronts::{Fronts, ShardExtensions, shards::new_shard};
 use crate::kafka::{Kafka, KafkaConfig};
 use crate::metadata::collect::Collect as _;
-use crate::metadata::declarations::PRODUCER_ID_EXPIRY_MS;
 use crate::metadata::image::Image;
+use crate::runtime::data_dir::DataDir;
+use crate::runtime::{NodeError, listeners};
 
 /// Maximum number of requests in flight per connection.
 const IN_FLIGHT_MAX: usize = 256;
@@ -33,10 +30,6 @@ const REMOTE_OPS_MAX: usize = 65_536;
 const TURN_BYTES: usize = 512 << 10;
 /// What the metadata's preallocated files and the reserve for a start take. It matters on a tiny disk.
 const METADATA_BYTES: u64 = 40 << 20;
-const HISTORIES: Histories<Arc<Image>> = Histories {
-    of: |view, partition| view.tiered(partition),
-    changed: |old, new| new.histories_changed_since(old),
-};
 
 /// Creates the account of disk space that a node shares with its `shards` shards.
 pub(super) fn disk_space(config: &Config, shards: u16, data_dir: &DataDir) -> DiskSpace {
@@ -153,17 +146,12 @@ pub(super) fn shard_setups(
             make: Box::new(move || {
                 let fronts =
                     Fronts::new(Kafka::new(front).within(memory.of_requests()), for_kafka, &own, shard);
-                let host = host.map(|make| Box::new(make(shard)) as BoxedHost<Fronts>);
-                let shard = Shard::new(shard_config, fronts).with_host(host).with_histories(HISTORIES);
+                let shard = new_shard(shard_config, fronts, host.map(|make| make(shard)));
                 if count > 1 { shard.with_budgets(&budgets) } else { shard }
                     .with_space(&space)
                     .with_homes(homes)
                     .with_moves(moves_partitions, moves_clients)
-                    .with_copies(|view, partition| view.mirrors.role(partition))
                     .with_producer_expiry(producer_expiry)
-                    .with_agreed_producer_expiry(|view| {
-                        view.agreed_as(PRODUCER_ID_EXPIRY_MS).map(Duration::from_millis)
-                    })
                     .with_repair(scrub_interval)
                     .with_fairness(fairness)
                     .within(memory.of_connections())
@@ -180,15 +168,6 @@ fn budgets(config: &Config, shards: usize, disk_bytes: Option<u64>) -> Budgets {
         memory.bound(config).storage.fitted(shards, disk_bytes, config.profile).of_shard(ShardId(0), 1, 0);
     memory.bound_storage(&mut whole);
     Budgets::new(u16::try_from(shards).expect("the plan is bounded by its keys"), whole)
-}
-
-/// Returns an error unless the shard stopped cleanly.
-pub(super) fn check_exit(shard: ShardId, exit: ShardExit) -> Result<(), NodeError> {
-    match exit {
-        ShardExit::Stopped => Ok(()),
-        ShardExit::Fatal(reason) => Err(NodeError::Shard { shard, reason }),
-        ShardExit::Panicked => Err(NodeError::ShardPanicked { shard }),
-    }
 }
 
 pub(super) fn entropy<const N: usize>() -> Result<[u8; N], NodeError> {

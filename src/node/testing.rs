@@ -1,4 +1,4 @@
-//! Tests a [`Service`](crate::service::Service) under faults: three nodes in one thread, in virtual time.
+//! Tests a [`Service`](crate::api::service::Service) under faults: three nodes in one thread, in virtual time.
 //!
 //! The replicas and the client are those of the engine. Disks and sockets are not involved, so a run of minutes takes
 //! milliseconds, and a seed that fails does so every time.

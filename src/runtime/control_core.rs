@@ -34,16 +34,15 @@ use super::loop_stats::LoopMonitor;
 use super::operations::{self, OPERATIONS_MAX};
 use super::owner::DataDirOwner;
 use super::reserve::Reserve;
-use super::shards::check_exit;
-use super::{Command, NodeError, Snapshot};
+use super::{Command, NodeError, Snapshot, check_exit};
 use crate::control::membership::change::Change;
 use crate::control::{Control, Input, LocalId, Output};
+use crate::fronts::Fronts;
 use crate::metadata::image::{DiskId, Image};
 use crate::metadata::operation::{NodeOperation, Report};
 use crate::metadata::request::{Refusal, Reply, Request};
 use crate::metadata::security::login::Verdict;
 use crate::raft;
-use crate::runtime::fronts::Fronts;
 use crate::store::{Identity, Store, StoreEvent};
 
 /// How many moves between shards are remembered for the admin page.
@@ -69,7 +68,7 @@ const STREAMS_BACKLOG_MAX: usize = 1024;
 const RING_RETRY: Duration = Duration::from_millis(1);
 
 /// Everything that the control core's thread owns.
-pub(super) struct ControlCore {
+pub struct ControlCore {
     pub control: Control,
     pub shards: Shards<Fronts>,
     pub certificates: Certificates,
@@ -87,13 +86,16 @@ pub(super) struct ControlCore {
     pub data_dir: DataDir,
 }
 
+/// Starts the admin port on the control core. It is boxed so that [`run`] is not generic, and is compiled in this crate.
+pub type StartAdmin = Box<dyn FnOnce(ClusterDriver) -> Result<ClusterDriver, NodeError> + Send>;
+
 /// Runs the control core until the node has stopped or failed.
-pub(super) fn run(
+pub fn run(
     core: ControlCore,
     setup: ClusterSetup,
     logins: LoginSetup,
     pin: ControlAffinity,
-    start_admin: impl FnOnce(ClusterDriver) -> Result<ClusterDriver, NodeError>,
+    start_admin: StartAdmin,
 ) -> Result<(), NodeError> {
     let failed = |error: &dyn std::fmt::Display| NodeError::Resources(error.to_string());
     let mut builder = tokio::runtime::Builder::new_current_thread();

@@ -7,12 +7,10 @@ use serde::{Deserialize, Serialize};
 use crate::config::{Cores, Io, Runtime};
 
 /// What epoll costs. docs/cores.md has the measurements.
-#[doc(hidden)]
 pub const EPOLL_COST: &str = "Durability is the same, but requests take more system calls, and files are read and written on further threads";
 
 /// The back end that a node runs on.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct IoStatus {
     is_epoll: bool,
     /// Why io_uring does not work and how to allow it, if `cores.io: auto` has fallen back.
@@ -22,9 +20,9 @@ pub struct IoStatus {
 impl IoStatus {
     pub fn choose(cores: &Cores, executors: &Executors) -> Result<Self, StartError> {
         let wanted = match cores.io {
-            Io::Auto => None,
             Io::Uring => Some(IoBackend::Uring),
             Io::Epoll => Some(IoBackend::Epoll),
+            _ => None,
         };
         let (backend, fallback) = executors.backend(wanted)?;
         Ok(Self { is_epoll: backend == IoBackend::Epoll, fallback: fallback.map(|why| why.to_string()) })
@@ -53,7 +51,6 @@ impl IoStatus {
 }
 
 /// Returns the executors of a node whose program hosts no shards.
-#[doc(hidden)]
 pub fn executors_of(cores: &Cores) -> Executors {
     match cores.runtime {
         Runtime::Uring => Executors::None,

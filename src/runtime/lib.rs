@@ -1,60 +1,60 @@
-//! The I/O drivers of a node: startup, the control core's event loop, and the admin HTTP server. They contain no
-//! protocol logic.
+//! The I/O drivers of a running node: the control core's event loop, and the threads for the bucket and for mirrors.
+//! They contain no protocol logic.
+//!
+//! Use it through the `highwater` crate, which shows what is supported.
 
-#[cfg(feature = "metrics")]
-#[doc(hidden)]
-pub mod admin;
-pub mod boot;
 #[cfg(feature = "remote")]
 #[doc(hidden)]
 pub mod bucket;
 #[doc(hidden)]
 pub mod certificates;
-mod cluster;
-mod control_core;
-mod core_mask;
+#[doc(hidden)]
+pub mod cluster;
+#[doc(hidden)]
+pub mod control_core;
 #[doc(hidden)]
 pub mod data_dir;
-mod data_dir_reader;
-mod diverged;
 mod doorbell;
 #[doc(hidden)]
 pub mod drill;
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod fronts;
 #[doc(hidden)]
 pub mod io_backend;
-mod listeners;
-mod logins;
+#[doc(hidden)]
+pub mod listeners;
+#[doc(hidden)]
+pub mod logins;
 mod loop_stats;
-mod metadata_files;
 #[cfg(feature = "mirror")]
-mod mirror;
+#[doc(hidden)]
+pub mod mirror;
 #[doc(hidden)]
 pub mod mismatches;
 mod node;
 mod operations;
-mod owner;
-mod reserve;
-mod reshard;
+#[doc(hidden)]
+pub mod owner;
+#[doc(hidden)]
+pub mod reserve;
 #[cfg(feature = "metrics")]
 #[doc(hidden)]
 pub mod restore;
-mod shard_count;
-mod shards;
 #[cfg(any(feature = "mirror", feature = "remote"))]
 mod side_thread;
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod signals;
-pub mod swim;
 
-pub(crate) use self::cluster::NodeClient;
-pub use self::cluster::balancer::BALANCER_SCHEMA;
-pub(crate) use self::core_mask::CoreMask;
+pub use highwater_client::{KafkaRoute, NodeClient};
+
 pub use self::{
     certificates::CertificateStats,
-    cluster::{GossipView, KafkaRoute, KeyChange, KeySecret, MemberInfo, Order},
+    cluster::{GossipView, KeyChange, KeySecret, MemberInfo, Order, balancer::BALANCER_SCHEMA},
     data_dir::DataDirError,
     loop_stats::LoopStats,
-    node::{COMMANDS_MAX, Command, NodeError, Snapshot, ask},
+    node::{COMMANDS_MAX, Command, NodeError, Snapshot, ask, check_exit},
+};
+
+use highwater_base::{core_mask, entropy, error, handle};
+use {
+    highwater_client as client, highwater_config as config, highwater_control as control,
+    highwater_fronts as fronts, highwater_gossip as swim, highwater_gossip_udp as gossip_udp,
+    highwater_groups as groups, highwater_kafka as kafka, highwater_metadata as metadata,
+    highwater_net as net, highwater_raft as raft, highwater_store as store,
 };

@@ -15,14 +15,14 @@ use crate::kafka;
 use crate::metadata::listeners::{Advertised, DEFAULT_LISTENER};
 
 /// Returns the listener name and protocol for each Kafka address of a shard, in the order of the shard's address list.
-pub(super) fn of_sessions(config: &Config) -> Vec<kafka::Listener> {
+pub fn of_sessions(config: &Config) -> Vec<kafka::Listener> {
     let rounds = if config.kafka.routing == Routing::Core { 2 } else { 1 };
     let listeners = std::iter::repeat_n(config.listeners(), rounds).flatten();
     listeners.map(|Listener { name, protocol, .. }| kafka::Listener { name: name.into(), protocol }).collect()
 }
 
 /// Returns the Kafka addresses of a shard.
-pub(super) fn of_shard(config: &Config, shard: u16) -> Vec<Listen> {
+pub fn of_shard(config: &Config, shard: u16) -> Vec<Listen> {
     let listeners = config.listeners();
     let own =
         (0..).zip(&listeners).filter(|_| config.kafka.routing == Routing::Core).map(|(index, listener)| {
@@ -34,7 +34,7 @@ pub(super) fn of_shard(config: &Config, shard: u16) -> Vec<Listen> {
 }
 
 /// A Kafka listener with the addresses that the shards have bound.
-pub(super) struct BoundListener {
+pub struct BoundListener {
     pub shared: SocketAddr,
     pub by_shard: Vec<SocketAddr>,
     pub advertised: Advertised,
@@ -42,7 +42,7 @@ pub(super) struct BoundListener {
 
 /// Returns each Kafka listener with the addresses that the shards have bound for it. PLAINTEXT is sorted first, because
 /// the node registers with the first listener's address, and older releases know only PLAINTEXT.
-pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<BoundListener> {
+pub fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<BoundListener> {
     let listeners = config.listeners();
     let one = |(index, listener): (usize, &Listener)| {
         let shared = addresses[0][index];
@@ -64,7 +64,7 @@ pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound
 
 /// Returns the named listeners to advertise in the cluster metadata. Returns an empty list if PLAINTEXT is the only
 /// listener, because the metadata has a separate field for that address.
-pub(super) fn named(bound: &[BoundListener]) -> Vec<Advertised> {
+pub fn named(bound: &[BoundListener]) -> Vec<Advertised> {
     match bound {
         [only] if only.advertised.name == DEFAULT_LISTENER => Vec::new(),
         all => all.iter().map(|listener| listener.advertised.clone()).collect(),

@@ -61,7 +61,7 @@ impl Mismatch {
 }
 
 /// Returns all mismatches, the most urgent first.
-pub(crate) fn mismatches(image: &Image) -> Vec<Mismatch> {
+pub fn mismatches(image: &Image) -> Vec<Mismatch> {
     let mut all = unserved(image);
     all.extend(image.disagreements().into_iter().filter_map(|found| of_setting(found, image)));
     all.extend(undeclared(image));
@@ -255,7 +255,7 @@ fn undeclared(image: &Image) -> Option<Mismatch> {
     })
 }
 
-pub(super) fn named(nodes: &[NodeId]) -> String {
+pub fn named(nodes: &[NodeId]) -> String {
     let ids = Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(", ");
     format!("node{} {ids}", if nodes.len() == 1 { "" } else { "s" })
 }
@@ -265,22 +265,20 @@ fn bootstrap(image: &Image) -> String {
     node.map_or_else(String::new, |node| crate::control::forming::show(&node.client))
 }
 
-#[cfg(test)]
-pub(crate) mod tests {
-    use std::time::Duration;
-
+#[cfg(any(test, feature = "testing"))]
+pub mod samples {
     use highwater_shards::ids::{Revision, TopicId};
 
     use super::*;
-    use crate::metadata::command::{Command, ConfigChange, ConfigOp, CreateTopic, Entry, RegisterNode};
+    use crate::metadata::command::{Command, CreateTopic, Entry, RegisterNode};
     use crate::metadata::image::Incarnation;
 
-    fn apply(image: &mut Image, command: Command) {
+    pub(super) fn apply(image: &mut Image, command: Command) {
         image.apply(Revision(image.revision.0 + 1), &Entry { commands: vec![command] });
     }
 
     /// Starts a node that has a bucket, unless `change` says otherwise.
-    fn start(image: &mut Image, id: u32, change: fn(&mut Config)) {
+    pub(super) fn start(image: &mut Image, id: u32, change: fn(&mut Config)) {
         let (node, incarnation, mut config) = (NodeId(id), Incarnation(image.revision.0), Config::default());
         config.storage.remote.url = Some("s3://records".into());
         change(&mut config);
@@ -294,12 +292,30 @@ pub(crate) mod tests {
         apply(image, Command::UnfenceNode { node, epoch });
     }
 
-    fn create_tiered(image: &mut Image, replicas: Vec<Vec<NodeId>>) {
+    pub(super) fn create_tiered(image: &mut Image, replicas: Vec<Vec<NodeId>>) {
         let config = vec![("remote.storage.enable".into(), "true".into())];
         let topic =
             CreateTopic { id: TopicId(99), name: "history".into(), replicas, config, automatic: false };
         apply(image, Command::CreateTopics(vec![topic]));
     }
+
+    /// Adds a node whose file differs, and which cannot serve its replica.
+    pub fn add_mismatches(image: &mut Image) {
+        [11, 12].into_iter().for_each(|id| start(image, id, |_| {}));
+        create_tiered(image, vec![vec![NodeId(12)]]);
+        start(image, 12, |config| {
+            (config.storage.remote.url, config.kafka.auto_create_topics) = (None, false)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::samples::{apply, create_tiered, start};
+    use super::*;
+    use crate::metadata::command::{Command, ConfigChange, ConfigOp};
 
     /// Returns three nodes that are alike, with a tiered topic on the first two.
     fn cluster() -> Image {
@@ -308,16 +324,6 @@ pub(crate) mod tests {
         create_tiered(&mut image, vec![vec![NodeId(1)], vec![NodeId(1), NodeId(2)]]);
         assert_eq!((image.topic_count(), mismatches(&image)), (1, Vec::new()));
         image
-    }
-
-    /// Adds a node whose file differs, and which cannot serve its replica.
-    #[cfg(feature = "metrics")]
-    pub fn add_mismatches(image: &mut Image) {
-        [11, 12].into_iter().for_each(|id| start(image, id, |_| {}));
-        create_tiered(image, vec![vec![NodeId(12)]]);
-        start(image, 12, |config| {
-            (config.storage.remote.url, config.kafka.auto_create_topics) = (None, false)
-        });
     }
 
     fn only(image: &Image, kind: MismatchKind, nodes: &[u32]) -> String {

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use highwater_shards::ids::{NodeId, ShardId};
-use highwater_shards::reactor::boot::StartError;
+use highwater_shards::reactor::boot::{ShardExit, StartError};
 use highwater_shards::shard::FatalReason;
 use highwater_shards::stats::ShardStats;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::client::KafkaRoute;
 use crate::config::{Config, Security};
 use crate::control::membership::change::{Change, MembershipChangeResult};
 use crate::control::{ControlFatal, ControlStats};
@@ -23,7 +24,7 @@ use crate::raft::{RaftError, RaftStats, Status};
 use crate::store::StoreError;
 
 use super::certificates::CertificateStats;
-use super::cluster::{GossipView, KafkaRoute, KeyChange, Order};
+use super::cluster::{GossipView, KeyChange, Order};
 use super::data_dir::DataDirError;
 use super::loop_stats::LoopStats;
 
@@ -308,6 +309,11 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    #[doc(hidden)]
+    pub fn metadata_damaged(message: String, status: ExitStatus) -> Self {
+        Self::MetadataDamaged { message, status }
+    }
+
     /// Returns the status with which the process exits after this error.
     pub fn exit_status(&self) -> ExitStatus {
         match self {
@@ -347,7 +353,8 @@ impl NodeError {
         }
     }
 
-    pub(crate) fn to_handle_error(&self) -> crate::handle::Error {
+    #[doc(hidden)]
+    pub fn to_handle_error(&self) -> crate::handle::Error {
         let error = crate::handle::Error::from(Failure::new(self.exit_status(), self.to_string()));
         match self {
             Self::Handles(error) => error.clone(),
@@ -356,6 +363,15 @@ impl NodeError {
             }
             _ => error,
         }
+    }
+}
+
+/// Returns an error unless the shard stopped cleanly.
+pub fn check_exit(shard: ShardId, exit: ShardExit) -> Result<(), NodeError> {
+    match exit {
+        ShardExit::Stopped => Ok(()),
+        ShardExit::Fatal(reason) => Err(NodeError::Shard { shard, reason }),
+        ShardExit::Panicked => Err(NodeError::ShardPanicked { shard }),
     }
 }
 

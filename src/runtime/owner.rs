@@ -15,11 +15,11 @@ use crate::metadata::envelope::{self, Schema};
 use crate::metadata::image::DiskId;
 use crate::store::Identity;
 
-pub(super) const NAME: &str = "owner";
+pub const NAME: &str = "owner";
 const OWNER: Schema = Schema { name: "owner of the partition logs", kind: 25, schema: 1 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct DataDirOwner {
+pub struct DataDirOwner {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// The disk id with which the node registers. It outlasts new metadata files, which get an id of their own.

@@ -27,7 +27,7 @@ use crate::metadata::security::SecurityChange;
 use crate::metadata::security::acl::{AclFilter, Permission};
 use crate::metadata::services::Purpose;
 use crate::metadata::slots::is_internal;
-use crate::text;
+use highwater_base::text;
 use highwater_shards::sort;
 
 const DENIAL: &str = "denying ACL";

@@ -26,7 +26,7 @@ pub(super) fn spawn(name: &str, plan: &CorePlan, run: impl FnOnce() + Send + 'st
         _ = rustix::process::nice(10);
         run();
     };
-    CoreMask::for_helpers(plan).without(&plan.control).spawn(name, run).map(drop)
+    CoreMask::for_helpers(&plan.shards).without(&plan.control).spawn(name, run).map(drop)
 }
 
 struct ShardAnswerSender(usize, mpsc::UnboundedSender<(usize, Token, Answer)>);

@@ -13,7 +13,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 use tokio::task::JoinHandle;
 
-use crate::config::HostPort;
+use highwater_base::HostPort;
 
 /// Base delay between DNS lookups. Each consecutive failure doubles the delay, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -21,7 +21,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of addresses that are used for one name.
 const ADDRESSES_PER_NAME_MAX: usize = 8;
 
-pub(in crate::runtime) struct NameResolver {
+pub struct NameResolver {
     names: Vec<ResolvedName>,
     lookup: Option<JoinHandle<Vec<Vec<SocketAddr>>>>,
     failures: u32,
@@ -40,7 +40,7 @@ struct ResolvedName {
 }
 
 impl NameResolver {
-    pub(in crate::runtime) fn new(names: Vec<HostPort>, seed: u64) -> Self {
+    pub fn new(names: Vec<HostPort>, seed: u64) -> Self {
         let mut all = Self {
             names: Vec::new(),
             lookup: None,
@@ -54,7 +54,7 @@ impl NameResolver {
     }
 
     /// Replaces the host names, keeping the resolved addresses of unchanged names. Returns whether anything changed.
-    pub(in crate::runtime) fn replace(&mut self, names: Vec<HostPort>) -> bool {
+    pub fn replace(&mut self, names: Vec<HostPort>) -> bool {
         if self.names.iter().map(|name| &name.at).eq(&names) {
             return false;
         }
@@ -79,18 +79,18 @@ impl NameResolver {
     }
 
     /// Whether all names are IP literals, so that there is nothing to look up.
-    pub(in crate::runtime) fn are_ip_literals(&self) -> bool {
+    pub fn are_ip_literals(&self) -> bool {
         self.unresolved().next().is_none()
     }
 
     /// Requests a lookup of all names; [`Self::next`] returns the resulting addresses. There is no DNS lookup if all
     /// names are IP literals.
-    pub(in crate::runtime) fn ask(&mut self) {
+    pub fn ask(&mut self) {
         self.is_requested = true;
     }
 
     /// Waits for the addresses that `ask` requested. The future is cancel-safe.
-    pub(in crate::runtime) async fn next(&mut self) -> Vec<SocketAddr> {
+    pub async fn next(&mut self) -> Vec<SocketAddr> {
         loop {
             if let Some(lookup) = &mut self.lookup {
                 let answers = lookup.await.unwrap_or_default();

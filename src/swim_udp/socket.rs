@@ -12,13 +12,13 @@ use socket2::{Domain, Protocol, Type};
 use tokio::io::Interest;
 
 #[cfg(feature = "quic")]
-use crate::net::peers::quic::SharedSocket;
+use highwater_net::peers::quic::SharedSocket;
 
 /// Requested size of the kernel's receive buffer in bytes. The kernel may provide less.
 const RECEIVE_BYTES: usize = 1 << 20;
 
 /// A bound socket, which gossip may share with QUIC.
-pub(in crate::runtime) struct GossipPort {
+pub struct GossipPort {
     pub udp: UdpSocket,
     /// The socket wrapper that gossip shares with QUIC, or `None` if gossip has the port to itself. If the port is
     /// shared, gossip must receive datagrams through this wrapper instead of `udp`.

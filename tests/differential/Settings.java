@@ -267,7 +267,7 @@ public class Settings {
         names.add("made.up");
         var unclassed = withoutClass(names);
         if (!unclassed.equals(List.of("made.up"))) {
-            System.out.println("FAILED  only made.up may lack a class in src/node/config/from_kafka/classes.rs, and these do: " + unclassed);
+            System.out.println("FAILED  only made.up may lack a class in src/cli/from_kafka/classes.rs, and these do: " + unclassed);
             ends.put("FAILED", 1);
         }
         var singles = new ArrayList<String[]>();

@@ -86,12 +86,12 @@ class Deploy(unittest.TestCase):
         with self.confined_node() as (_, get):
             known = set(re.findall(r"# TYPE (\w+)", get("/metrics")))
         # A node has these only with TLS.
-        known |= set(re.findall(r"highwater_tls_\w+", (TUNING.parent / "src/node/runtime/admin/metrics/certificates.rs").read_text()))
+        known |= set(re.findall(r"highwater_tls_\w+", (TUNING.parent / "src/admin/metrics/certificates.rs").read_text()))
         # It has this one only while uploads are stuck.
-        self.assertIn('"bucket_disk_full_in_seconds"', (TUNING.parent / "src/node/runtime/admin/metrics/bucket.rs").read_text())
+        self.assertIn('"bucket_disk_full_in_seconds"', (TUNING.parent / "src/admin/metrics/bucket.rs").read_text())
         known.add("highwater_bucket_disk_full_in_seconds")
         # It has these only while a mirror exists.
-        of_mirrors = (TUNING.parent / "src/node/runtime/admin/metrics/mirrors.rs").read_text()
+        of_mirrors = (TUNING.parent / "src/admin/metrics/mirrors.rs").read_text()
         known |= {f"highwater_{name}" for name in re.findall(r'"(?:highwater_)?(mirror_\w+)"', of_mirrors)}
         for file in (TUNING / "monitoring").iterdir():
             used = {name.removesuffix("_bucket") for name in re.findall(r"(?:highwater|process)_\w+", file.read_text())}

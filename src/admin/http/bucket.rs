@@ -12,7 +12,7 @@ use serde_json::json;
 use super::operations::{read, respond};
 use super::{RouteResponse, cluster, not_allowed};
 use crate::control::membership::change::MembershipChangeError;
-use crate::runtime::admin::page::AdminPage;
+use crate::page::AdminPage;
 use crate::runtime::bucket::RestoreProgress;
 
 const RESTORE: &str = "/bucket/restore";

@@ -16,7 +16,7 @@ use serde_json::json;
 use super::operations::{read, respond};
 use super::{RouteResponse, cluster, not_allowed};
 use crate::control::membership::change::MembershipChangeError;
-use crate::runtime::admin::page::AdminPage;
+use crate::page::AdminPage;
 
 pub(super) const MOVE: &str = "/partitions/move-core";
 const BODY_BYTES_MAX: usize = 64 << 10;

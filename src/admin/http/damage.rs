@@ -6,7 +6,7 @@
 //! | `/logs/verify` | `{"nodes": [1]}` | these nodes check all their segments |
 //! | `/partitions/accept-loss` | `[{"topic": "t", "partition": 0, "node": 1}]` | the node, if it is the elected leader, gives up the records that no running replica has |
 //!
-//! [`DamageSurvey`]: crate::runtime::admin::damage::DamageSurvey
+//! [`DamageSurvey`]: crate::damage::DamageSurvey
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use super::{RouteResponse, cluster, not_allowed};
 use crate::control::membership::change::MembershipChangeError;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
-use crate::runtime::admin::page::{AdminPage, RepairCommand};
+use crate::page::{AdminPage, RepairCommand};
 
 const VERIFY: &str = "/logs/verify";
 const BODY_BYTES_MAX: usize = 4 << 20;

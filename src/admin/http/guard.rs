@@ -42,7 +42,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> AdminStream for T {}
 #[derive(Clone, Copy)]
 pub(super) struct Superuser;
 
-pub(in crate::runtime) struct AdminGuard {
+pub(crate) struct AdminGuard {
     access: AdminAccess,
     /// Whether the port requires a login although it listens only on loopback. Passwords are then accepted without TLS.
     ///

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::operations::{read, respond};
 use super::{CONNECTION_TIME_MAX, RouteResponse, cluster, not_allowed};
 use crate::control::membership::change::MembershipChangeError;
-use crate::runtime::admin::page::AdminPage;
+use crate::page::AdminPage;
 
 pub(super) const ROUTE: &str = "/mirrors";
 const BODY_BYTES_MAX: usize = 256 << 10;

@@ -27,6 +27,7 @@ use tokio::sync::mpsc;
 
 use super::{RouteResponse, cluster, typed};
 use crate::control::membership::change::MembershipChangeError;
+use crate::layout::ClusterLayout;
 use crate::metadata::apply::REPLICAS_MAX;
 use crate::metadata::balance::{BalanceChange, BalanceMove, MoveReason};
 use crate::metadata::image::{FeatureLevel, Image};
@@ -34,7 +35,6 @@ use crate::metadata::request::{
     ElectionKind, NodeChange, PartitionRef, Reassignment, Refusal, Reply, Request, Why,
 };
 use crate::metadata::snapshot;
-use crate::runtime::admin::layout::ClusterLayout;
 use crate::runtime::restore::restore;
 use crate::runtime::{Command, Order, ask};
 

@@ -14,7 +14,7 @@ use hyper::{StatusCode, Uri};
 use super::cluster::refused;
 use super::{RouteResponse, typed};
 use crate::config::AdminMessages;
-use crate::runtime::admin::page::{AdminPage, DetailScope, ExcerptPosition};
+use crate::page::{AdminPage, DetailScope, ExcerptPosition};
 
 /// The path, the content type and the text of each file.
 const FILES: [(&str, &str, &str); 3] = [

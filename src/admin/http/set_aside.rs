@@ -16,8 +16,8 @@ use super::operations::{read, respond};
 use super::{RouteResponse, cluster, not_allowed};
 use crate::config::AdminMessages;
 use crate::control::membership::change::MembershipChangeError;
-use crate::runtime::admin::page::AdminPage;
-use crate::runtime::admin::set_aside::{SetAsideRequest, partition_of};
+use crate::page::AdminPage;
+use crate::set_aside::{SetAsideRequest, partition_of};
 
 pub(super) const ROUTE: &str = "/logs/set-aside";
 const BODY_BYTES_MAX: usize = 64 << 10;

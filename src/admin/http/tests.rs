@@ -18,7 +18,7 @@ async fn listen(snapshot: Option<Snapshot>) -> SocketAddr {
     let guard = AdminGuard::new(&config, images.clone(), || None);
     let (page, _) = AdminPage::new(
         &config,
-        crate::runtime::admin::page::LocalQueryHandler::new(
+        crate::page::LocalQueryHandler::new(
             &config,
             Default::default(),
             &[],

@@ -47,7 +47,7 @@ const BUCKET: [Family<Status>; 11] = [
     ),
 ];
 
-pub(in crate::runtime) fn render(status: &Status) -> String {
+pub(crate) fn render(status: &Status) -> String {
     let mut out = Exposition::default();
     for family in BUCKET.iter().filter(|family| (family.value)(status) < u64::MAX) {
         let name = out.head(family);

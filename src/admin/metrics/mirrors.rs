@@ -16,7 +16,7 @@ const TOPICS: [Family<TopicFigures>; 2] = [
     }),
 ];
 
-pub(in crate::runtime) fn render(mirrors: &Mirrors, reports: &NodeReports) -> String {
+pub(crate) fn render(mirrors: &Mirrors, reports: &NodeReports) -> String {
     let mut out = Exposition::default();
     if mirrors.specs.is_empty() {
         return out.text;

@@ -361,7 +361,7 @@ const PARTITION: [Family<PartitionStats>; 3] = [
 ///
 /// Consumer lag needs high watermarks, which this function reads only from local in-sync replicas. A group's lag on a
 /// topic is omitted if any required high watermark is unavailable locally.
-pub(crate) fn render_now(snapshot: &Snapshot) -> String {
+pub fn render_now(snapshot: &Snapshot) -> String {
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &lag::local(snapshot))
 }
 

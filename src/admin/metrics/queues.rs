@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Exposition, Family, MetricKind, counter, gauge};
-use crate::runtime::admin::queues::{QueuePartitionStatus, QueueSummary};
+use crate::queues::{QueuePartitionStatus, QueueSummary};
 
 const QUEUES: [Family<QueueSummary>; 14] = [
     gauge("queue_waiting_records", "Records that wait for a worker, or for their key.", |q| q.waiting),
@@ -34,7 +34,7 @@ const QUEUES: [Family<QueueSummary>; 14] = [
     ),
 ];
 
-pub(in crate::runtime) fn render(all: &[QueuePartitionStatus], now_ms: i64) -> String {
+pub(crate) fn render(all: &[QueuePartitionStatus], now_ms: i64) -> String {
     let (mut out, mut sums) = (Exposition::default(), BTreeMap::<_, QueueSummary>::new());
     for ((group, topic, index), status) in all {
         sums.entry((group, topic)).or_default().add(topic, *index, Some(status), now_ms);

@@ -454,11 +454,12 @@ fn lag_is_summed_by_group_and_topic_unless_a_partition_is_missing() {
 
 #[test]
 fn the_manual_lists_every_metric() {
-    let certificate = CertificateStats { listener: "CLIENTS".into(), expiry_s: 1, is_stale: false };
+    let mut certificate = CertificateStats::default();
+    (certificate.listener, certificate.expiry_s) = ("CLIENTS".into(), 1);
     let mut snapshot =
         Snapshot { raft: Some(raft()), net: Some(net()), certificates: vec![certificate], ..snapshot() };
     snapshot.control.groups.offsets = 1;
-    crate::runtime::mismatches::tests::add_mismatches(Arc::make_mut(&mut snapshot.image));
+    crate::runtime::mismatches::samples::add_mismatches(Arc::make_mut(&mut snapshot.image));
     let shard = snapshot.shards[0].1.as_mut().unwrap();
     shard.protocols = vec![Default::default()];
     shard.protocols[0].events.push(("opened", 1));

@@ -124,7 +124,7 @@ fn core(image: &Image, core: &CoreDetail) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::admin::page::query::CoreFigures;
+    use crate::page::query::CoreFigures;
 
     #[test]
     fn a_wide_cluster_describes_only_the_neighbours_of_one_core() {

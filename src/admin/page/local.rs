@@ -22,11 +22,11 @@ use super::set_aside::SetAsideFolders;
 use super::{QUERY_TIME_MAX, files, messages, off_core};
 use crate::config::{Config, CoreId};
 use crate::control::Reservations;
+use crate::damage::{NoReportReason, NodeRepairReport};
 use crate::metadata::groups::request::{FetchOffsets, GroupReply, GroupRequest, ListFilter};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::net::body::seal;
-use crate::runtime::admin::damage::{NoReportReason, NodeRepairReport};
 #[cfg(feature = "remote")]
 use crate::runtime::bucket::{BucketHandle, Status};
 use crate::runtime::data_dir::{PARTITIONS, space};
@@ -45,10 +45,11 @@ const MESSAGES_MAX: u64 = 50;
 /// Maximum number of partitions to read when a query asks for the messages of a whole topic.
 const EXCERPTS_MAX: usize = 8;
 
+#[doc(hidden)]
 pub struct LocalQueryHandler {
     started_ms: i64,
     boot_id: Option<String>,
-    pub(in crate::runtime) io: IoStatus,
+    pub(crate) io: IoStatus,
     /// The node, and its number of shards.
     pub(super) own: (NodeId, u16),
     pub(super) reservations: Reservations,
@@ -65,15 +66,15 @@ pub struct LocalQueryHandler {
     /// A lock that is held while messages are read, so that only one batch at a time is decompressed.
     reading: Mutex<()>,
     #[cfg(feature = "remote")]
-    pub(in crate::runtime) bucket: Option<BucketHandle>,
+    pub(crate) bucket: Option<BucketHandle>,
     #[cfg(feature = "mirror")]
-    pub(in crate::runtime) mirrors: MirrorHandle,
+    pub(crate) mirrors: MirrorHandle,
 }
 
 impl LocalQueryHandler {
     /// Creates the handler for queries about this node. For each shard, `cores` holds its CPU core and `gates` holds a
     /// handle to reach it.
-    pub(in crate::runtime) fn new(
+    pub fn new(
         config: &Config,
         io: IoStatus,
         cores: &[Option<CoreId>],
@@ -109,18 +110,18 @@ impl LocalQueryHandler {
     }
 
     #[cfg(feature = "remote")]
-    pub(in crate::runtime) fn with_bucket(self, bucket: Option<BucketHandle>) -> Self {
+    pub fn with_bucket(self, bucket: Option<BucketHandle>) -> Self {
         Self { bucket, ..self }
     }
 
     #[cfg(feature = "mirror")]
-    pub(in crate::runtime) fn with_mirrors(self, mirrors: MirrorHandle) -> Self {
+    pub fn with_mirrors(self, mirrors: MirrorHandle) -> Self {
         Self { mirrors, ..self }
     }
 
     /// Returns `None` if the node neither has nor needs a bucket.
     #[cfg(feature = "remote")]
-    pub(in crate::runtime) fn bucket_status(&self) -> Option<Status> {
+    pub(crate) fn bucket_status(&self) -> Option<Status> {
         let lack = || Status {
             problem: Some("topics are tiered, and `storage.remote.url` is not set".into()),
             ..Status::default()

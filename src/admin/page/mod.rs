@@ -42,7 +42,7 @@ use tokio::time::Instant;
 
 pub(super) use self::cores::DetailScope;
 use self::handoffs::MOVE_TIME_MAX;
-pub(in crate::runtime) use self::local::LocalQueryHandler;
+pub use self::local::LocalQueryHandler;
 pub(super) use self::query::{ExcerptPosition, RepairCommand, SpaceFigures};
 use self::query::{PageQuery, ReplicaFigures, SCHEMA};
 use crate::config::{AdminMessages, Config};

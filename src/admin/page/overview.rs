@@ -14,10 +14,10 @@ use super::problems::{AddressFlags, ClusterProblem, DiagnosisInput, NodeConditio
 use super::query::{CoreFigures, NodeFigures, PageQuery};
 use super::{AdminPage, NodeAnswers, off_core};
 use crate::control::outages::outages;
+use crate::damage::DamageSurvey;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{DiskId, Image, NodeInfo};
 use crate::net::CallError;
-use crate::runtime::admin::damage::DamageSurvey;
 use crate::runtime::cluster::IdentityReport;
 use crate::runtime::mismatches::named;
 use crate::runtime::{Command, Snapshot};

@@ -5,8 +5,8 @@ use highwater_shards::observation::{Replica, Stream, Trace};
 use serde::{Deserialize, Serialize};
 
 use crate::net::body::Schema;
-use crate::runtime::admin::set_aside::SetAsideRequest;
 use crate::runtime::cluster::CALL_QUERY;
+use crate::set_aside::SetAsideRequest;
 
 /// The schema of queries and answers. Increase its `schema` number when any query or answer type changes. The admin
 /// page shows no statistics for a node with a different number.

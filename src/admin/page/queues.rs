@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::query::PageQuery;
 use super::{AdminPage, LocalQueryHandler, messages, off_core};
-use crate::runtime::admin::queues::{QueuePartitionStatus, QueueSummary};
+use crate::queues::{QueuePartitionStatus, QueueSummary};
 
 /// So many partitions are asked at once.
 const CONCURRENCY_MAX: usize = 256;
@@ -20,7 +20,7 @@ const ROWS_MAX: usize = 1000;
 
 impl LocalQueryHandler {
     /// Returns the status of each queue whose partition this node leads.
-    pub(in crate::runtime) async fn queues(&self) -> Vec<QueuePartitionStatus> {
+    pub(crate) async fn queues(&self) -> Vec<QueuePartitionStatus> {
         let (image, mut asked, mut all) = (self.image(), Vec::new(), Vec::new());
         for (group, topic) in
             image.share_groups.iter().flat_map(|(group, all)| all.keys().map(move |id| (group, id)))

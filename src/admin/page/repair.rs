@@ -8,12 +8,12 @@ use serde::de::DeserializeOwned;
 
 use super::query::{PageQuery, RepairCommand, SCHEMA};
 use super::{AdminPage, NodeAnswers, off_core};
+use crate::damage::{DamageSurvey, NoReportReason};
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::net::CallError;
 use crate::net::body::open;
-use crate::runtime::admin::damage::{DamageSurvey, NoReportReason};
-use crate::runtime::admin::set_aside::SetAsideInventory;
+use crate::set_aside::SetAsideInventory;
 
 impl AdminPage {
     /// Sends each node its command, if it has one, and returns what all nodes know afterwards.

@@ -14,7 +14,7 @@ use super::{AdminPage, LocalQueryHandler, messages, off_core};
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Topic;
 use crate::metadata::services::Purpose;
-use crate::runtime::admin::services::ServiceSummary;
+use crate::services::ServiceSummary;
 
 impl LocalQueryHandler {
     pub(super) async fn services(

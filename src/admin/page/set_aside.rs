@@ -19,11 +19,11 @@ use tokio::sync::Mutex;
 
 use super::query::{PageQuery, SCHEMA};
 use super::{AdminPage, QUERY_TIME_MAX, off_core};
+use crate::damage::NoReportReason;
 use crate::metadata::image::Image;
 use crate::net::CallError;
 use crate::net::body::open;
-use crate::runtime::admin::damage::NoReportReason;
-use crate::runtime::admin::set_aside::{
+use crate::set_aside::{
     LISTED_MAX, SetAsideFile, SetAsideInventory, SetAsideListing, SetAsideRequest, folder_of, partition_of,
 };
 

@@ -10,7 +10,7 @@ use crate::AdminArgs;
 use crate::output::{TextTable, count, printable, refused, show, size};
 use crate::progress::{ProgressLine, step};
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::runtime::bucket::{BucketRestoreReport, RestoreProgress};
+use highwater_runtime::bucket::{BucketRestoreReport, RestoreProgress};
 
 /// The arguments of `highwater restore bucket`.
 #[derive(Debug, Args)]

@@ -22,10 +22,10 @@ use crate::output::{count, file_error, refused, show, size};
 use crate::progress::{ProgressLine, step};
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_metadata::image::Incarnation;
-use highwater_node::runtime::data_dir::{
+use highwater_runtime::data_dir::{
     DataDir, DataDirError, EVACUATION_RESERVE, LOCK, OLDER_COPY, PARTITIONS, RESTORED, mounts,
 };
-use highwater_node::runtime::drill;
+use highwater_runtime::drill;
 use highwater_store::{self, FILE_NAME, StoreConfig, StoreError};
 
 const MANIFEST: &str = "manifest.json";

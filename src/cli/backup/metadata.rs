@@ -15,7 +15,7 @@ use crate::progress::step;
 use highwater_base::error::Failure;
 use highwater_metadata::image::Image;
 use highwater_metadata::snapshot;
-use highwater_node::runtime::restore::MetadataRestoreReport;
+use highwater_runtime::restore::MetadataRestoreReport;
 
 /// Maximum size of a backup file. The file is sent to the admin port in base64, and must fit in one request.
 const FILE_BYTES_MAX: u64 = 48 << 20;

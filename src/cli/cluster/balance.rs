@@ -14,9 +14,9 @@ use crate::moves::{self, MoveLimitArgs, PartitionMove, layout, noting_level, sum
 use crate::output::{TextTable, count, list, print, printable, refused, show, size};
 use crate::planning::LayoutPlan;
 use crate::progress::{ProgressLine, step};
+use highwater_admin::layout::{ClusterLayout, NodeLayout, PartitionLayout};
 use highwater_base::error::Failure;
 use highwater_control::balancing::{BalancePlan, Goal, NodeTotals};
-use highwater_node::runtime::admin::layout::{ClusterLayout, NodeLayout, PartitionLayout};
 
 /// Maximum number of partitions listed in a plan's text output. The JSON output lists all of them.
 const SHOWN_MAX: usize = 20;

@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 use crate::DevClusterArgs;
 use crate::output::environment;
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::config::memory_limit;
-use highwater_node::runtime::signals::StopSignals;
+use highwater_config::memory_limit;
+use highwater_node::signals::StopSignals;
 
 /// Delay before a killed or stopped node is restarted, so that the user can watch the cluster run without it.
 const START_AGAIN_AFTER: Duration = Duration::from_secs(10);
@@ -317,7 +317,7 @@ mod tests {
     use std::os::unix::process::ExitStatusExt as _;
 
     use super::*;
-    use highwater_node::config::{Secret, Setting, Sources, load};
+    use highwater_config::{Secret, Setting, Sources, load};
 
     fn args(nodes: u16, folder: &Path) -> DevClusterArgs {
         let set = vec![("log.level".to_owned(), "warn".to_owned())];

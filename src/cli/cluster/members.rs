@@ -14,7 +14,7 @@ use crate::output::{Align, TextTable, pretty, print, printable};
 use crate::progress::warn_of_stray_characters;
 use crate::{AdminArgs, KeysCommand, MembersArgs, MembersCommand};
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::config::Secret;
+use highwater_config::Secret;
 
 impl MembersArgs {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).

@@ -26,7 +26,7 @@ use crate::admin::{AdminApi, AdminHttpClient, change, report};
 use crate::output::{count, pretty, print, printable};
 use crate::{AdminArgs, ClusterCommand, damage, set_aside};
 use highwater_base::error::Failure;
-use highwater_node::runtime::mismatches::Mismatch;
+use highwater_runtime::mismatches::Mismatch;
 use status::{ClusterSpace, ClusterStatus, Hosts};
 
 impl ClusterCommand {

@@ -13,12 +13,12 @@ use crate::output::{printable, refused};
 use crate::planning::LayoutPlan;
 use crate::progress::step;
 use crate::{RemoveArgs, damage};
+use highwater_admin::damage::DamageFinding;
+use highwater_admin::layout::{ClusterLayout, PartitionLayout};
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_control::balancing::{Blocker, Goal};
 use highwater_control::membership::only_holder;
 use highwater_metadata::slots::is_internal;
-use highwater_node::runtime::admin::damage::DamageFinding;
-use highwater_node::runtime::admin::layout::{ClusterLayout, PartitionLayout};
 
 pub(super) fn run(node: &mut dyn AdminApi, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (admin, id) = (&args.admin, NodeId(args.node));

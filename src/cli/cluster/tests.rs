@@ -8,9 +8,9 @@ use highwater_shards::repair::RepairState;
 use super::*;
 use crate::admin::AdminResponse;
 use crate::{JoinArgs, RemoveArgs, TransferArgs};
+use highwater_admin::damage::DamageSurvey;
+use highwater_admin::damage::samples::{damaged, survey, whole};
 use highwater_base::error::ExitStatus;
-use highwater_node::runtime::admin::damage::DamageSurvey;
-use highwater_node::runtime::admin::damage::samples::{damaged, survey, whole};
 
 struct Script {
     answers: VecDeque<(&'static str, AdminResponse)>,

@@ -7,12 +7,12 @@ use crate::admin::{self, AdminApi as _, report};
 use crate::output::{count, printable, refused};
 use crate::progress::ProgressLine;
 use crate::{AdminArgs, damage, moves, set_aside, topic};
+use highwater_admin::damage::{NoReportReason, RepairAdvice};
+use highwater_admin::set_aside::SetAsideInventory;
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::client::BlockingClient;
-use highwater_node::config::HostPort;
-use highwater_node::runtime::admin::damage::{NoReportReason, RepairAdvice};
-use highwater_node::runtime::admin::set_aside::SetAsideInventory;
-use highwater_node::runtime::mismatches::{Mismatch, MismatchKind};
+use highwater_client::BlockingClient;
+use highwater_config::HostPort;
+use highwater_runtime::mismatches::{Mismatch, MismatchKind};
 
 /// The lowest feature level at which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
 pub(super) const SUPERVISOR_COMMANDS_LEVEL: u16 = 5;

@@ -14,8 +14,8 @@ use crate::admin::{AdminApi, AdminHttpClient};
 use crate::output::{TextTable, count, printable, refused, show};
 use crate::progress::{ProgressLine, step};
 use crate::values::{TopicOrPartition, target};
+use highwater_admin::damage::{DamageFinding, DamageSurvey, RepairAdvice};
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::runtime::admin::damage::{DamageFinding, DamageSurvey, RepairAdvice};
 
 pub(crate) const HELP: &str = "\
 Examples:

@@ -11,10 +11,10 @@ use highwater_shards::ids::NodeId;
 
 use super::admin::AdminApi;
 use super::output::{TextTable, printable};
-use highwater_base::error::Failure;
-use highwater_node::runtime::admin::damage::{
+use highwater_admin::damage::{
     DamageFinding, DamageSurvey, NoReportReason, RepairAdvice, RepairStateJson, nodes,
 };
+use highwater_base::error::Failure;
 
 const ROUTE: &str = "/cluster/damage";
 /// How long nothing must change before repairs count as unable to go on. A replica that waits for a dead node may

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::*;
 use crate::admin::AdminResponse;
 use crate::{Cli, Command, LogCommand, PartitionCommand};
+use highwater_admin::damage::samples::{damaged, survey, whole};
 use highwater_base::error::ExitStatus;
-use highwater_node::runtime::admin::damage::samples::{damaged, survey, whole};
 
 /// Answers each request with the next survey, and repeats the last one.
 struct Script {
@@ -57,9 +57,7 @@ fn lost() -> DamageSurvey {
     survey([damaged(Unrepairable), damaged(Waiting), damaged(Waiting)])
 }
 
-fn with_node_2(
-    change: impl FnOnce(&mut highwater_node::runtime::admin::damage::RepairTotals),
-) -> DamageSurvey {
+fn with_node_2(change: impl FnOnce(&mut highwater_admin::damage::RepairTotals)) -> DamageSurvey {
     let mut survey = all_whole();
     change(survey.nodes.get_mut(&NodeId(2)).unwrap());
     survey

@@ -12,10 +12,10 @@ use crate::AdminArgs;
 use crate::admin::{AdminApi, AdminHttpClient};
 use crate::output::{count, refused, show, size};
 use crate::progress::ProgressLine;
-use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::runtime::admin::damage::{
+use highwater_admin::damage::{
     DamageFinding, DamageSurvey, NoReportReason, RepairAdvice, RepairTotals, nodes,
 };
+use highwater_base::error::{ExitStatus, Failure};
 
 pub(crate) const HELP: &str = "\
 Examples:

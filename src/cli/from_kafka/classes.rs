@@ -7,7 +7,7 @@ use super::older::ADDRESS_NAMES;
 use super::properties::Property;
 use super::translation::Translation;
 use super::values::{KEYS, LOGIN_KEYS, OAUTH_KEYS};
-use crate::config::listeners::{ClientAuth, Listener};
+use highwater_config::listeners::{ClientAuth, Listener};
 
 pub(super) enum Class {
     Translated,
@@ -339,7 +339,7 @@ fn why_ignored(name: &str) -> &'static str {
         "`cluster.topic_defaults.durability` decides when records are flushed"
     } else if has(&["offsets.topic.", "transaction.state.log.", "share.coordinator.state.topic."]) {
         "the cluster sizes and replicates its internal topics by itself"
-    } else if crate::metadata::node_config::is_topic_default(name) {
+    } else if highwater_metadata::node_config::is_topic_default(name) {
         "set it in the running cluster (kafka-configs --broker-defaults), or for each topic"
     } else {
         "it has no counterpart, and no bearing on what is kept or who gets in"

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use super::properties::Property;
 use super::translation::Translation;
 use super::values::{LOGIN_KEYS, OAUTH_KEYS, Row, convert};
-use crate::config::listeners::Listener;
-use crate::kafka::SecurityProtocol;
+use highwater_config::listeners::Listener;
+use highwater_kafka::SecurityProtocol;
 
 pub(super) fn prefix(listener: &Listener) -> String {
     format!("listener.name.{}.", listener.name.to_ascii_lowercase())

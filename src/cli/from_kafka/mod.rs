@@ -19,9 +19,9 @@ pub use properties::{
     Property, add_default_listener, read_debezium_variables, read_properties, read_variables,
 };
 pub use render::render;
-pub use translation::{TranslatedKey, Translation};
+pub use translation::Translation;
 
-use super::layers::Problems;
+use highwater_config::Problems;
 use highwater_shards::sort;
 
 /// The version of the translation. A data directory keeps the one with which it was made.

@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use super::properties::Property;
 use super::translation::Translation;
 use super::{NodeHints, Rules, logins};
-use crate::config::layers::Origin;
-use crate::config::listeners::{Listener, ListenersShape};
-use crate::config::shape::{HostPort, Keywords, OneOf, RawSetting, ValueShape, shorten};
-use crate::kafka::SecurityProtocol;
-use crate::metadata::listeners::DEFAULT_LISTENER;
+use highwater_config::layers::Origin;
+use highwater_config::listeners::{Listener, ListenersShape};
+use highwater_config::shape::{HostPort, Keywords, OneOf, RawSetting, ValueShape, shorten};
+use highwater_kafka::SecurityProtocol;
+use highwater_metadata::listeners::DEFAULT_LISTENER;
 
 const CLIENT_PORT: u16 = 9092;
 const PEER_PORT: u16 = 9093;

@@ -2,8 +2,8 @@
 
 use super::properties::Property;
 use super::translation::Translation;
-use crate::config::layers::Origin;
-use crate::config::shape::shorten;
+use highwater_config::layers::Origin;
+use highwater_config::shape::shorten;
 
 pub(super) const ADDRESS_NAMES: [&str; 4] = ["host.name", "port", "advertised.host.name", "advertised.port"];
 

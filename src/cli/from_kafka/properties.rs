@@ -1,7 +1,7 @@
 //! Reads a Kafka broker's settings from a properties file, or from the variables of Kafka's images.
 
-use crate::config::layers::{Origin, is_kubernetes_service_var};
-use crate::config::shape::shorten;
+use highwater_config::layers::{Origin, is_kubernetes_service_var};
+use highwater_config::shape::shorten;
 use highwater_shards::sort;
 
 /// The prefix of the variables of Apache's and Confluent's images.

@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 
 use super::translation::{TranslatedKey, Translation};
-use crate::config::Config;
-use crate::config::keys::{ConfigKey, KEYS};
-use crate::config::layers::{Sources, load_on};
-use crate::config::listeners::ListenersShape;
-use crate::config::shape::{RawSetting, ValueShape as _};
+use highwater_config::Config;
+use highwater_config::keys::{ConfigKey, KEYS};
+use highwater_config::layers::{Sources, load_on};
+use highwater_config::listeners::ListenersShape;
+use highwater_config::shape::{RawSetting, ValueShape as _};
 
 /// Returns the keys as YAML. Comments name the ignored settings, and what a node needs besides. The values of ignored
 /// settings are left out, because some are passwords.

@@ -3,7 +3,7 @@
 use super::classes::{self, Class};
 use super::properties::{Property, read_properties, unescape};
 use super::translation::Translation;
-use crate::config::layers::Origin;
+use highwater_config::layers::Origin;
 
 const ENV_PROVIDER: &str = "org.apache.kafka.common.config.provider.EnvVarConfigProvider";
 /// The most references to providers that one value may have.

@@ -1,7 +1,7 @@
 use super::*;
-use crate::config::layers::load_on;
-use crate::config::{Config, Sources};
-use crate::metadata::node_config;
+use highwater_config::layers::load_on;
+use highwater_config::{Config, Sources};
+use highwater_metadata::node_config;
 
 fn yaml(properties: &str) -> Result<String, String> {
     let translated = translate(read_properties("f", properties), NodeHints::default());

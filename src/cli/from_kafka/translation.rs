@@ -2,10 +2,10 @@
 
 use super::Rules;
 use super::properties::Property;
-use crate::config::Config;
-use crate::config::keys::{ConfigKey, KEYS};
-use crate::config::layers::{PROBLEMS_MAX, Problem};
-use crate::config::shape::{RawSetting, shorten};
+use highwater_config::Config;
+use highwater_config::keys::{ConfigKey, KEYS};
+use highwater_config::layers::{PROBLEMS_MAX, Problem};
+use highwater_config::shape::{RawSetting, shorten};
 
 /// One of our keys, with the value that a Kafka setting gives it.
 pub struct TranslatedKey {

@@ -3,8 +3,8 @@
 use super::Rules;
 use super::properties::Property;
 use super::translation::Translation;
-use crate::config::{Config, JOURNAL_FILES_MIN, REQUEST_OVERHEAD_BYTES};
-use crate::metadata::topic_config::BATCH_BYTES_LIMIT;
+use highwater_config::{Config, JOURNAL_FILES_MIN, REQUEST_OVERHEAD_BYTES};
+use highwater_metadata::topic_config::BATCH_BYTES_LIMIT;
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;

@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 use super::{TopicAndIndex, refused};
 use crate::connect::KafkaConnection;
 use crate::output::{Align, TextTable, count, or_dash, printable};
+use highwater_admin::queues::QueueSummary;
 use highwater_base::error::Failure;
 use highwater_kafka::messages::shares::{
     AlterShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
     DescribedGroup, PartitionStart, ShareGroupDescribeRequest, TopicStarts,
 };
-use highwater_node::runtime::admin::queues::QueueSummary;
 
 /// Returns `None` for any other group, and from a node that has no share groups.
 pub(super) fn find(client: &mut KafkaConnection, name: &str) -> Option<DescribedGroup> {

@@ -31,8 +31,8 @@ use highwater_shards::log::segment::index::{INDEX_MAGIC, parse_index_header};
 use crate::output::file_error;
 use crate::{InspectArgs, LogCommand};
 use file::InspectedFile;
+use highwater_admin::set_aside::{self, INDEX_BIT};
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::runtime::admin::set_aside::{self, INDEX_BIT};
 use report::{FindingSeverity, InspectionReport};
 
 /// Maximum number of folder levels searched below the given path. Three is enough to reach every file from the parent

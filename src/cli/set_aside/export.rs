@@ -19,9 +19,9 @@ use crate::output::{count, printable, refused, show};
 use crate::progress::ProgressLine;
 use crate::values::{TopicOrPartition, target};
 use crate::{AdminArgs, NodeArgs};
+use highwater_admin::set_aside::SetAsideFolder;
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_base::text::command;
-use highwater_node::runtime::admin::set_aside::SetAsideFolder;
 
 pub(super) const HELP: &str = "\
 Keys, values, headers, timestamps and the order of each partition are kept. Each record gets one more header,

@@ -16,10 +16,8 @@ use serde_json::json;
 
 use crate::admin::AdminApi;
 use crate::output::refused;
+use highwater_admin::set_aside::{INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, partition_of};
 use highwater_base::error::Failure;
-use highwater_node::runtime::admin::set_aside::{
-    INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, partition_of,
-};
 
 /// The most files that one request deletes.
 const REMOVED_MAX: usize = 64;

@@ -21,9 +21,9 @@ use super::output::{TextTable, count, printable, refused, show, size};
 use super::progress::step;
 use super::values::{TopicOrPartition, target};
 use super::{AdminArgs, damage};
+use highwater_admin::set_aside::{LISTED_MAX, SetAsideFolder, SetAsideInventory};
 use highwater_base::error::Failure;
 use highwater_base::text::command;
-use highwater_node::runtime::admin::set_aside::{LISTED_MAX, SetAsideFolder, SetAsideInventory};
 
 pub(super) const HELP: &str = "\
 Examples:

@@ -14,11 +14,11 @@ use crate::output::{check_code, printable, refused};
 use crate::progress::ProgressLine;
 use crate::topic::{EARLIEST, LATEST, LeaderRouter, RESOURCE_TOPIC, new_producer};
 use crate::values::TopicOrPartition;
+use highwater_admin::set_aside::SetAsideFolder;
 use highwater_base::error::Failure;
 use highwater_kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
 use highwater_kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use highwater_kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use highwater_node::runtime::admin::set_aside::SetAsideFolder;
 
 /// Its value is `TOPIC_ID:PARTITION:LEADER_EPOCH:OFFSET:BATCH_CRC`.
 const ORIGIN: &[u8] = b"__set_aside.origin";

@@ -23,10 +23,8 @@ use super::export::{ExportArgs, ExportSummary};
 use super::sink::{ExportSink, RecordOrigin};
 use crate::admin::{AdminApi, AdminResponse};
 use crate::output::refused;
+use highwater_admin::set_aside::{INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, folder_of};
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::runtime::admin::set_aside::{
-    INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, folder_of,
-};
 
 const PARTITION: PartitionId = PartitionId { topic: TopicId(7), index: PartitionIndex(2) };
 

@@ -9,11 +9,11 @@ use super::{LeaderAddress, ListOffsetsFn, leaders, metadata, name_of, offsets};
 use crate::output::{CommandResults, error_message, printable};
 use crate::{DeleteBefore, DeleteRecordsArgs};
 use highwater_base::error::Failure;
+use highwater_client::BlockingClient;
 use highwater_kafka::messages::metadata::MetadataResponse;
 use highwater_kafka::messages::offsets::{
     DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic,
 };
-use highwater_node::client::BlockingClient;
 
 /// Offset in DeleteRecords that stands for the high watermark.
 const HIGH_WATERMARK: i64 = -1;

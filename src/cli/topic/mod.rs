@@ -27,6 +27,7 @@ use crate::connect::KafkaConnection;
 use crate::output::{self, Align, CommandResults, TextTable, count, or_dash, pretty, print, printable};
 use crate::{CreateArgs, DeleteArgs, DescribeArgs, NodeArgs, TopicCommand};
 use highwater_base::error::Failure;
+use highwater_client::BlockingClient;
 use highwater_kafka::messages::admin::{
     CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteTopicState, DeleteTopicsRequest,
 };
@@ -37,7 +38,6 @@ use highwater_kafka::messages::metadata::{
 use highwater_kafka::messages::offsets::{
     DeleteRecordsRequest, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
 };
-use highwater_node::client::BlockingClient;
 
 const TOPIC_EXISTS: i16 = 36;
 const UNKNOWN_TOPIC: i16 = 3;

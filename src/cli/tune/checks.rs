@@ -9,8 +9,8 @@ use self::TuneVerdict::{Advice, Fine, Unknown, Wrong};
 use super::host::{KernelFiles, KernelSettingChange};
 use super::interrupts::{network_cards, of_device, shard_cores};
 use super::node::{LimitSource, ResourceLimit};
-use highwater_node::config::show_cores;
-use highwater_node::runtime::io_backend::EPOLL_COST;
+use highwater_config::show_cores;
+use highwater_runtime::io_backend::EPOLL_COST;
 
 const CPUS: &str = "sys/devices/system/cpu";
 const IO_URING_DISABLED: &str = "proc/sys/kernel/io_uring_disabled";

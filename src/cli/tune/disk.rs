@@ -19,7 +19,7 @@ use super::DiskArgs;
 use crate::config_file::load_or_refuse;
 use crate::output::{environment, pretty, print};
 use highwater_base::error::{ExitStatus, Failure};
-use highwater_node::config::Sources;
+use highwater_config::Sources;
 use highwater_store::direct::{AlignedBuffer, BLOCK, DirectFile};
 
 const MIB: u64 = 1 << 20;

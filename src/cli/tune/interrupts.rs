@@ -5,8 +5,8 @@ use std::fs;
 
 use super::host::KernelFiles;
 use super::node::LimitSource;
+use highwater_config::{CoreId, parse_cores};
 use highwater_metadata::collect::Collect as _;
-use highwater_node::config::{CoreId, parse_cores};
 
 type CoreSet = BTreeSet<CoreId>;
 

@@ -19,7 +19,7 @@ use self::host::{KernelFiles, KernelSettingChange};
 use super::config_file::{load_or_refuse, with_file};
 use super::output::{environment, pretty, print, refused};
 use highwater_base::error::Failure;
-use highwater_node::config::{Config, Sources};
+use highwater_config::{Config, Sources};
 
 pub(super) const HELP: &str = "Examples:\n  \
     highwater tune check /var/lib/highwater          what this host could do better\n  \

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::host::KernelFiles;
 use highwater_metadata::collect::Collect as _;
-use highwater_node::runtime::data_dir::LOCK;
+use highwater_runtime::data_dir::LOCK;
 
 const UNIT: &str = "highwater.service";
 /// The folders of systemd's units, in ascending order of precedence.

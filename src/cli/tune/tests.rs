@@ -179,10 +179,8 @@ fn settings_follow_the_disk_and_are_always_valid() {
             bytes_per_second: mib_per_second << 20,
             ..DiskMeasurement::default()
         };
-        let text = disk::with_settings(
-            &highwater_node::config::render_reference(),
-            &disk::settings(&measured, 64 << 20),
-        );
+        let text =
+            disk::with_settings(&highwater_config::render_reference(), &disk::settings(&measured, 64 << 20));
         let loaded =
             load_or_refuse(&Sources { file: Some(("f".into(), text)), ..Sources::default() }).unwrap();
         assert_eq!(loaded.config.storage.checkpoint_bytes >> 20, checkpoint_mib);

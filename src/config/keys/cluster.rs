@@ -1,8 +1,8 @@
 //! The keys of the section `cluster`.
 
 use super::*;
-use crate::config::{BalanceMode, Congestion, Transport};
 use crate::metadata::image::FeatureLevel;
+use crate::{BalanceMode, Congestion, Transport};
 
 impl Keywords for BalanceMode {
     const ALL: &'static [(&'static str, Self)] =

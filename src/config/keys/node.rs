@@ -384,7 +384,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
     ),
     key!(
         "admin.access",
-        words::<crate::config::AdminAccess>(),
+        words::<crate::AdminAccess>(),
         |c| c.admin.access,
         [
             "`login`: TLS (security.tls) and the password of a superuser. `open`: everybody may read. `auto`: on loopback,",

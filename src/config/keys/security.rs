@@ -1,7 +1,7 @@
 //! The configuration keys of the section `security`.
 
 use super::*;
-use crate::config::Encryption;
+use crate::Encryption;
 
 pub(super) const KEYS: &[ConfigKey] = &[
     key!(

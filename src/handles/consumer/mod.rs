@@ -61,7 +61,8 @@ pub struct ConsumerBuilder {
 }
 
 impl ConsumerBuilder {
-    pub(super) fn new(env: &Arc<HandleEnv>, topic: &str) -> Self {
+    #[doc(hidden)]
+    pub fn new(env: &Arc<HandleEnv>, topic: &str) -> Self {
         Self {
             env: Arc::clone(env),
             topic: topic.to_owned(),

@@ -8,9 +8,9 @@ use highwater_shards::ids::TopicId;
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError};
 
 use super::RETRY;
-use crate::api::handle_env::HandleEnv;
-use crate::api::leader_calls::LeaderCalls;
 use crate::handle::{Error, ErrorKind, Result};
+use crate::handle_env::HandleEnv;
+use crate::leader_calls::LeaderCalls;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -30,7 +30,7 @@ pub enum Start {
 
 /// A start, or the end that the log had at an earlier time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::api) enum Origin {
+pub(crate) enum Origin {
     Start(Start),
     EndAtMs(i64),
 }

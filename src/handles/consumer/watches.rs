@@ -16,11 +16,11 @@ use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Answer, Op, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers;
 
-use crate::api::handle_env::HandleEnv;
-use crate::api::inbox::InboxOwner;
-use crate::api::link::requests::{KafkaCalls, PartitionRead};
-use crate::api::world::LocalShards;
+use crate::handle_env::HandleEnv;
+use crate::inbox::InboxOwner;
+use crate::link::requests::{KafkaCalls, PartitionRead};
 use crate::metadata::image::{Image, Topic};
+use crate::world::LocalShards;
 
 /// How long a node keeps a fetch of idle partitions.
 const FETCH_WAIT: Duration = Duration::from_millis(500);

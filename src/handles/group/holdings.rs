@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::api::consumer::{Origin, Start};
+use crate::consumer::{Origin, Start};
 
 /// How far the handing over of a partition has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,7 +53,7 @@ struct Holding {
 
 /// Consecutive records of one partition, as far as their commit is concerned.
 #[derive(Clone, Debug)]
-pub(in crate::api) struct Consumed {
+pub(crate) struct Consumed {
     pub reading: u128,
     pub offsets: Range<u64>,
 }
@@ -70,7 +70,7 @@ pub(super) enum Unfit {
 
 /// How a transaction has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::api) enum Ending {
+pub(crate) enum Ending {
     Committed,
     Failed,
     Doubtful,

@@ -9,10 +9,10 @@ use highwater_shards::time::Instant;
 use super::attendance::Verdict;
 use super::membership::{AssignmentReconciler, AssignmentStep};
 use super::shared::{Member, MergedCommits};
-use crate::api::coordinator::{Coordinator, CoordinatorCall, CoordinatorFailure, REQUEST_TIMEOUT};
-use crate::api::handle_env::HandleEnv;
 use crate::client::ANSWER_GRACE;
+use crate::coordinator::{Coordinator, CoordinatorCall, CoordinatorFailure, REQUEST_TIMEOUT};
 use crate::handle::{Error, ErrorKind, Reason, Result};
+use crate::handle_env::HandleEnv;
 use crate::kafka::messages::consumer_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions};
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,

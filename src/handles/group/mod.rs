@@ -39,7 +39,8 @@ pub struct GroupBuilder {
 }
 
 impl GroupBuilder {
-    pub(super) fn new(env: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
+    #[doc(hidden)]
+    pub fn new(env: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
         let (group, topic) = (group.to_owned(), topic.to_owned());
         Self { env: Arc::clone(env), group, topic, start: Start::Earliest, poll_interval_max: None }
     }
@@ -376,7 +377,7 @@ impl NextEvent<'_> {
     /// Blocks this thread until there is an event.
     ///
     /// # Errors
-    /// When the coordinator refuses this member, and as [`Next::wait`](crate::api::Next::wait) does.
+    /// When the coordinator refuses this member, and as [`Next::wait`](crate::Next::wait) does.
     pub fn wait(self) -> Result<GroupEvent> {
         wait_on(self)
     }
@@ -392,87 +393,5 @@ impl Future for NextEvent<'_> {
 
     fn poll(mut self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.0.poll(cx)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-    use crate::api::{Engine, Record, Topic};
-    use crate::config::Config;
-
-    /// Polls `group` until it owns the given number of partitions and has read at least the given number of records.
-    /// Commits the records and returns their values.
-    fn read_until(
-        group: &mut Group,
-        has: &mut BTreeSet<u32>,
-        partitions: usize,
-        records: usize,
-    ) -> Vec<String> {
-        let mut seen = Vec::new();
-        while has.len() != partitions || seen.len() < records {
-            match group.next().wait().expect("the group goes on") {
-                GroupEvent::Assigned(new) => has.extend(new),
-                GroupEvent::Revoked(old) => has.retain(|partition| !old.contains(partition)),
-                GroupEvent::Records(records) => {
-                    assert!(has.contains(&records.partition()), "{records:?} of {has:?}");
-                    let text = |value: &[u8]| String::from_utf8(value.to_vec()).unwrap();
-                    seen.extend(records.iter().filter_map(|record| record.value().map(text)));
-                    group.commit(&records).wait().expect("the member has this partition");
-                }
-                other @ GroupEvent::Lost(_) => panic!("{other:?}"),
-            }
-        }
-        seen
-    }
-
-    #[test]
-    fn members_share_the_partitions_and_go_on_after_the_last_commit() {
-        let folder = std::env::temp_dir().join(format!("highwater-group-{}", std::process::id()));
-        let engine = Engine::start(Config::new(&folder)).expect("the node starts");
-        assert_eq!(engine.group("readers", "orders").join().unwrap_err().kind(), ErrorKind::Unknown);
-        engine.create_topic(Topic::new("orders").partitions(4)).wait().expect("a new topic");
-        let producer = engine.producer("orders").open().unwrap();
-        let publish = |numbers: std::ops::Range<u32>| {
-            for n in numbers {
-                producer.enqueue(Record::new(&n.to_string()).partition(n % 4)).wait().unwrap();
-            }
-            producer.flush().wait().unwrap();
-        };
-        let numbers = |range: std::ops::Range<u32>| range.map(|n| n.to_string()).collect::<BTreeSet<_>>();
-
-        publish(0..100);
-        let (mut first, mut has) = (engine.group("readers", "orders").join().unwrap(), BTreeSet::new());
-        let seen = read_until(&mut first, &mut has, 4, 100);
-        assert_eq!((seen.len(), seen.into_iter().collect()), (100, numbers(0..100)));
-
-        // The second member gets its share once the first one has given it up.
-        let second = engine.group("readers", "orders").join().unwrap();
-        let other = std::thread::Builder::new().spawn(move || {
-            let (mut second, mut has) = (second, BTreeSet::new());
-            let seen = read_until(&mut second, &mut has, 2, 50);
-            (second, seen)
-        });
-        let other = other.expect("a thread");
-        assert_eq!(read_until(&mut first, &mut has, 2, 0), [] as [&str; 0], "nothing is read twice");
-        publish(100..200);
-        let mut seen = read_until(&mut first, &mut has, 2, 50);
-        let (second, more) = other.join().unwrap();
-        second.leave().wait().expect("it leaves");
-        seen.extend(more);
-        assert_eq!((seen.len(), seen.into_iter().collect()), (100, numbers(100..200)));
-
-        // It has left: the first one has all partitions again.
-        read_until(&mut first, &mut has, 4, 0);
-        publish(200..240);
-        assert_eq!(
-            read_until(&mut first, &mut has, 4, 40).into_iter().collect::<BTreeSet<_>>(),
-            numbers(200..240)
-        );
-        engine.stop().expect("a clean end");
-        assert_eq!(first.next().wait().unwrap_err().kind(), ErrorKind::Stopped);
-        std::fs::remove_dir_all(&folder).unwrap();
     }
 }

@@ -14,9 +14,9 @@ use tokio::sync::{Notify, watch};
 
 use super::attendance::Attendance;
 use super::holdings::{Consumed, Ending, Holdings, Unfit};
-use crate::api::handle_env::HandleEnv;
-use crate::api::stop::{AcceptedWork, SharedOutcome, Undone};
 use crate::handle::{Error, ErrorKind, Pending, Reason, Result};
+use crate::handle_env::HandleEnv;
+use crate::stop::{AcceptedWork, SharedOutcome, Undone};
 
 /// How long a commit is repeated, and a request to leave.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ pub(super) struct MemberState {
     pub end: Option<Error>,
 }
 
-pub(in crate::api) struct Member {
+pub(crate) struct Member {
     pub(super) env: Arc<HandleEnv>,
     pub group: Arc<str>,
     pub topic: Arc<str>,
@@ -205,7 +205,7 @@ impl AcceptedWork for Member {
 
 /// The input of a transaction from one member. From [`Self::claim`] until this is dropped, the member neither gives
 /// the partitions up nor reads them again.
-pub(in crate::api) struct TransactionInput {
+pub(crate) struct TransactionInput {
     pub member: Arc<Member>,
     partitions: BTreeMap<u32, Consumed>,
     /// A partition of which there are records of two readings.

@@ -21,9 +21,9 @@ use highwater_shards::reactor::outside::Answers;
 use highwater_shards::time::Instant;
 
 use super::HostsShared;
-use crate::api::handle_env::HandleEnv;
-use crate::api::routes::LeaderRoutes;
-use crate::runtime::CoreMask;
+use crate::core_mask::CoreMask;
+use crate::handle_env::HandleEnv;
+use crate::routes::LeaderRoutes;
 
 /// Runs `job` on a new thread, or here if there can be none.
 pub(super) fn spawn_or_run(cores: CoreMask, job: impl FnOnce() + Send + 'static) {

@@ -18,11 +18,11 @@ use highwater_shards::time::Instant;
 use super::farewell::Farewell;
 use super::handle_env::HandleEnv;
 use super::routes::LeaderRoutes;
+use crate::core_mask::CoreMask;
 use crate::metadata::image::Image;
-use crate::runtime::CoreMask;
 
 /// What the hosts of one node share.
-pub(super) struct HostsShared {
+pub struct HostsShared {
     /// Holds the temporary files of snapshots.
     folder: PathBuf,
     /// Where the threads of snapshot jobs run.

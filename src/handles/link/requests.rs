@@ -16,10 +16,9 @@ use highwater_shards::mail::{
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::TransactionClaim;
 
-use crate::api::connection::PipelinedConnection;
-use crate::api::handle_env::HandleEnv;
-use crate::api::record::fetched;
 use crate::client::ANSWER_GRACE;
+use crate::connection::PipelinedConnection;
+use crate::handle_env::HandleEnv;
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
@@ -33,6 +32,7 @@ use crate::kafka::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, TopicProduceData,
 };
 use crate::metadata::image::Topic;
+use crate::record::fetched;
 
 /// The first version of Produce and Fetch that names topics by id, so that a topic that is made again is not mistaken.
 const WITH_IDS: i16 = 13;

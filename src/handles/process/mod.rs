@@ -10,30 +10,31 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
 use highwater_base::task::spawn_blocking;
-use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 use highwater_shards::mail::{Op, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
 use highwater_shards::time::Instant;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use self::timer_thread::TimerThread;
+use super::handle_env::Ask;
 use super::world::{LocalShards, Peer, TimerJob, Wire, World};
-use crate::client::ConnectionSecurity;
+use crate::client::{ConnectionSecurity, KafkaRoute, NodeClient};
+use crate::core_mask::CoreMask;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::ApiKey;
 use crate::metadata::image::Incarnation;
-use crate::runtime::{Command, CoreMask, KafkaRoute, NodeClient, ask};
 
 /// How long each step in opening a connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct Process {
+pub struct Process {
     gates: Vec<Gate>,
     /// The node's control core, which opens connections to nodes.
-    commands: Option<mpsc::Sender<Command>>,
+    routes: Arc<Ask<NodeId, KafkaRoute>>,
     incarnation: Option<Incarnation>,
     access: ConnectionSecurity,
     /// Where the threads run.
@@ -45,13 +46,13 @@ pub(super) struct Process {
 impl Process {
     pub fn with_node(
         gates: Vec<Gate>,
-        commands: mpsc::Sender<Command>,
+        routes: Ask<NodeId, KafkaRoute>,
         incarnation: Incarnation,
         cores: CoreMask,
     ) -> Self {
         Self {
             gates,
-            commands: Some(commands),
+            routes: Arc::new(routes),
             incarnation: Some(incarnation),
             cores,
             ..Self::without_node(ConnectionSecurity::default())
@@ -61,13 +62,19 @@ impl Process {
     pub fn without_node(access: ConnectionSecurity) -> Self {
         Self {
             gates: Vec::new(),
-            commands: None,
+            routes: Arc::new(Box::new(|_| Box::pin(async { None }))),
             incarnation: None,
             access,
             cores: CoreMask::of_main_thread(),
             timers: OnceLock::new(),
             tasks: OnceLock::new(),
         }
+    }
+
+    /// The table of methods is made here, where they are optimised for speed.
+    #[inline(never)]
+    pub fn into_world(self) -> Arc<dyn World> {
+        Arc::new(self)
     }
 
     /// Starts both threads now, so that no shard has to. Returns whether tasks run.
@@ -134,7 +141,7 @@ impl World for Process {
     }
 
     fn dial(&self, peer: Peer) -> BoxFuture<'static, Result<Box<dyn Wire>, Failure>> {
-        let (commands, access) = (self.commands.clone(), self.access.clone());
+        let (routes, access) = (Arc::clone(&self.routes), self.access.clone());
         let failed = |why: String| Failure::new(ExitStatus::Unreachable, why);
         Box::pin(async move {
             // The handshakes are those of the commands' client, which blocks.
@@ -144,12 +151,8 @@ impl World for Process {
                         .await
                 }
                 Peer::Node(node) => {
-                    let route = match &commands {
-                        Some(commands) => ask(commands, |reply| Command::Connect { node, reply }).await,
-                        None => None,
-                    };
                     let unknown = || KafkaRoute::Failed("it is not known, or this node has stopped".into());
-                    let route = route.unwrap_or_else(unknown);
+                    let route = routes(node).await.unwrap_or_else(unknown);
                     spawn_blocking(move || route.into_client(node, CONNECT_TIMEOUT)).await
                 }
             };

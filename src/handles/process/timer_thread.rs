@@ -11,8 +11,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use highwater_shards::reactor::clock;
 use highwater_shards::time::Instant;
 
-use crate::api::world::TimerJob;
-use crate::runtime::CoreMask;
+use crate::core_mask::CoreMask;
+use crate::world::TimerJob;
 
 /// The thread ends when this is dropped.
 pub(super) struct TimerThread(Arc<Shared>);

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use crate::api::coalescing::WaiterInterest;
+use crate::coalescing::WaiterInterest;
 use crate::handle::{Error, GroupEntry, GroupMember, GroupOutcome, Pending, Result, wait_on, wait_on_for};
 
 /// Where a record was written.
@@ -217,7 +217,7 @@ impl RecordTicket {
 }
 
 /// The pending acknowledgement of one record: await it, or call [`Delivery::wait`]. Waiting is optional: the record is
-/// sent anyway, and [`Producer::flush`](crate::api::Producer::flush) reports any error.
+/// sent anyway, and [`Producer::flush`](crate::Producer::flush) reports any error.
 #[derive(Debug)]
 pub struct Delivery {
     ticket: Arc<BatchTicket>,
@@ -258,7 +258,7 @@ impl Delivery {
     /// Blocks this thread until the record is acknowledged.
     ///
     /// # Errors
-    /// Returns the error of a failed write. [`Error::outcome`](crate::api::Error::outcome) shows whether the record may
+    /// Returns the error of a failed write. [`Error::outcome`](crate::Error::outcome) shows whether the record may
     /// still be in the log.
     pub fn wait(self) -> Result<Placed> {
         self.look().unwrap_or_else(|| wait_on(self))

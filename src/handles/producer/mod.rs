@@ -43,7 +43,8 @@ pub struct ProducerBuilder {
 }
 
 impl ProducerBuilder {
-    pub(super) fn new(env: &Arc<HandleEnv>, topic: &str) -> Self {
+    #[doc(hidden)]
+    pub fn new(env: &Arc<HandleEnv>, topic: &str) -> Self {
         Self {
             env: Arc::clone(env),
             topic: topic.to_owned(),

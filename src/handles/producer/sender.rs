@@ -25,15 +25,15 @@ use super::line::{Fill, Lines, NO_SHARE, Spot};
 use super::lock::{lock, try_lock};
 use super::send_queue::{PartitionSendQueue, PublishCall, SendOptions, too_large};
 use super::spares::Spares;
-use crate::api::coalescing;
-use crate::api::handle_env::{HandleEnv, ProducerIdAndEpoch};
-use crate::api::inbox::{InboxOwner, ResponseInbox};
-use crate::api::record::{OwnedRecord, Record, negative_timestamp};
-use crate::api::routes::LeaderRoutes;
-use crate::api::stop::{AcceptedWork, Undone};
-use crate::api::timer::Timer;
+use crate::coalescing;
 use crate::handle::{Error, ErrorKind, Result};
+use crate::handle_env::{HandleEnv, ProducerIdAndEpoch};
+use crate::inbox::{InboxOwner, ResponseInbox};
 use crate::metadata::image::{Image, Topic};
+use crate::record::{OwnedRecord, Record, negative_timestamp};
+use crate::routes::LeaderRoutes;
+use crate::stop::{AcceptedWork, Undone};
+use crate::timer::Timer;
 
 /// How long a batch may wait for replication before it is sent again.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);

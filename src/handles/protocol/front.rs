@@ -23,11 +23,11 @@ use super::inbound::InboundBuffer;
 use super::session::SessionTask;
 use super::wakes::{SessionWaker, WakeQueue};
 use super::{Protocol, ProtocolContext, ProtocolCoreState, Session};
-use crate::api::pacing;
-use crate::api::subscription::TopicFeeds;
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::metadata::security::login::Verdict;
+use crate::pacing;
+use crate::subscription::TopicFeeds;
 
 /// A connection is not read from while it has so many tasks.
 const TASKS_MAX: usize = 1024;
@@ -39,7 +39,7 @@ const TIMER: Token = Token(0);
 /// Stands for the core's feeds among the sessions that are woken.
 const FEEDS: ConnId = ConnId::INSIDE;
 
-pub(in crate::api) struct RunningSession {
+pub(crate) struct RunningSession {
     conn: ConnId,
     session: Session,
     tasks: FuturesUnordered<SessionTask>,
@@ -174,7 +174,7 @@ impl Drop for RunningSession {
     }
 }
 
-pub(in crate::api) struct ProtocolFront<P> {
+pub(crate) struct ProtocolFront<P> {
     protocol: Rc<P>,
     core: Rc<ProtocolCoreState>,
     woken: Arc<WakeQueue>,

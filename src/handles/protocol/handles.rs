@@ -7,15 +7,15 @@ use highwater_shards::ids::PartitionIndex;
 use highwater_shards::mail::{Answer, Op};
 
 use super::Session;
-use crate::api::rights::HandleRights;
-use crate::api::routes::run_once;
-use crate::api::service::{Key, Service, ServiceHandle, check_partitions};
-use crate::api::{
+use crate::handle::{Error, ErrorKind, Pending, Result};
+use crate::kafka::security::{Operation, Resource};
+use crate::rights::HandleRights;
+use crate::routes::run_once;
+use crate::service::{Key, Service, ServiceHandle, check_partitions};
+use crate::{
     Calls, ConsumerBuilder, Events, GroupBuilder, ProducerBuilder, QueueBuilder, Resident, Store,
     Subscription, Topic, Transaction, topic_changes,
 };
-use crate::handle::{Error, ErrorKind, Pending, Result};
-use crate::kafka::security::{Operation, Resource};
 
 /// What a session's consumer reads ahead, and its producer buffers.
 const AHEAD_BYTES: usize = 256 << 10;
@@ -121,7 +121,7 @@ impl Session {
         Ok(ProducerBuilder::new(&self.shared.env, topic).buffer_bytes(AHEAD_BYTES))
     }
 
-    /// Like [`Engine::group`](crate::Engine::group).
+    /// Like `Engine::group`.
     ///
     /// # Errors
     /// When the user may not read the group or the topic now.
@@ -129,7 +129,7 @@ impl Session {
         self.authorize_member(group, topic).map(|()| GroupBuilder::new(&self.shared.env, group, topic))
     }
 
-    /// Like [`Engine::queue`](crate::Engine::queue). Settings need `alter_configs` on the group, and
+    /// Like `Engine::queue`. Settings need `alter_configs` on the group, and
     /// dead letters `write` on their topic.
     ///
     /// # Errors
@@ -139,29 +139,29 @@ impl Session {
         Ok(QueueBuilder::new(&self.shared.env, group, topic).within(self.rights()))
     }
 
-    /// Like [`Engine::transaction`](crate::Engine::transaction). It needs `write` on the id and on each record's topic.
+    /// Like `Engine::transaction`. It needs `write` on the id and on each record's topic.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
         Transaction::open(&self.shared.env, id, self.rights())
     }
 
-    /// Like [`Engine::create_topic`](crate::Engine::create_topic). It needs `create`.
+    /// Like `Engine::create_topic`. It needs `create`.
     pub fn create_topic(&self, topic: Topic) -> Pending<()> {
         self.refusal(Operation::Create, &topic.0.name)
             .unwrap_or_else(|| topic_changes::create(&self.shared.env, topic))
     }
 
-    /// Like [`Engine::ensure_topic`](crate::Engine::ensure_topic). It needs `create`.
+    /// Like `Engine::ensure_topic`. It needs `create`.
     pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
         self.refusal(Operation::Create, &topic.0.name)
             .unwrap_or_else(|| topic_changes::ensure(&self.shared.env, topic))
     }
 
-    /// Like [`Engine::delete_topic`](crate::Engine::delete_topic). It needs `delete`.
+    /// Like `Engine::delete_topic`. It needs `delete`.
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
         self.refusal(Operation::Delete, name).unwrap_or_else(|| topic_changes::delete(&self.shared.env, name))
     }
 
-    /// Like [`Engine::trim`](crate::Engine::trim). It needs `delete`.
+    /// Like `Engine::trim`. It needs `delete`.
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
         match self.authorize(Operation::Delete, topic) {
             Ok(()) => topic_changes::trim(&self.shared.env, topic, partition, before),
@@ -179,12 +179,12 @@ impl Session {
         images.wait_for(|image| image.topic(name).is_some()).await.map(drop).map_err(|_| Error::stopped())
     }
 
-    /// Like [`Engine::store`](crate::Engine::store). It holds the program's data, which no ACL covers.
+    /// Like `Engine::store`. It holds the program's data, which no ACL covers.
     pub fn store(&self) -> Store {
         Store(self.shared.env.clone())
     }
 
-    /// Like [`Engine::events`](crate::Engine::events).
+    /// Like `Engine::events`.
     ///
     /// # Errors
     /// When the user may not describe the cluster now.

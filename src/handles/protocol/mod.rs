@@ -33,7 +33,7 @@ use super::subscription::{TailReaders, TopicFeeds};
 use crate::handle::Result;
 use crate::kafka::security::SecurityConfig;
 
-/// A protocol that the node's cores serve; see [`Config::protocol`](crate::Config::protocol). Each core has one instance.
+/// A protocol that the node's cores serve; see `Config::protocol`. Each core has one instance.
 ///
 /// Nothing in it may block, since that would stall the core's partitions. A panic ends the node.
 pub trait Protocol: 'static {

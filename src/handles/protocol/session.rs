@@ -18,12 +18,12 @@ use super::inbound::InboundBuffer;
 use super::outbound::OutboundBuffer;
 use super::wakes::SessionWaker;
 use super::{ProtocolCoreState, SessionHandle, TIME_MAX};
-use crate::api::handle_env::HandleEnv;
-use crate::api::pacing::PacedOutput;
-use crate::api::rights::HandleRights;
-use crate::api::subscription::SubscriberOutput;
 use crate::handle::{Error, ErrorKind, Result};
+use crate::handle_env::HandleEnv;
 use crate::metadata::security::login::{LoginCheck, Verdict};
+use crate::pacing::PacedOutput;
+use crate::rights::HandleRights;
+use crate::subscription::SubscriberOutput;
 
 const ANONYMOUS: &str = "ANONYMOUS";
 
@@ -204,7 +204,7 @@ impl Session {
     }
 
     /// Sends a frame, as an answer or unasked, whether there is [room](Self::room) or not. A client that leaves twice
-    /// `kafka.unsent_bytes_max` unread is disconnected. A [`Consumer`](crate::api::Consumer) waits for the client before that.
+    /// `kafka.unsent_bytes_max` unread is disconnected. A [`Consumer`](crate::Consumer) waits for the client before that.
     pub fn send(&self, frame: &[u8]) {
         self.send_shared(frame, &Bytes::new());
     }

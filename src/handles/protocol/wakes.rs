@@ -8,7 +8,7 @@ use std::task::Wake;
 use crossbeam_queue::SegQueue;
 use highwater_shards::ids::{ConnId, ShardId};
 
-use crate::api::host::HostsShared;
+use crate::host::HostsShared;
 
 /// The sessions of one protocol on one core that are to be polled.
 pub(super) struct WakeQueue {

@@ -13,15 +13,15 @@ use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError};
 use tokio::sync::watch;
 
-use crate::api::handle_env::HandleEnv;
-use crate::api::leader_calls::LeaderCalls;
-use crate::api::stop::{AcceptedWork, Undone};
-use crate::api::{remote_changes, service};
 use crate::handle::{Error, ErrorKind, Result};
+use crate::handle_env::HandleEnv;
+use crate::leader_calls::LeaderCalls;
 use crate::metadata::command::{Edit, QueueChange};
 use crate::metadata::group_config::ShareSettings;
 use crate::metadata::image::Topic;
 use crate::metadata::request::{Reply, Request};
+use crate::stop::{AcceptedWork, Undone};
+use crate::{remote_changes, service};
 
 /// Another node responds in order, so watches have connections of their own: one for each partition, up to so many.
 const WATCH_ROUTES_MAX: usize = 16;
@@ -105,7 +105,7 @@ impl AcceptedWork for WorkerCalls {
 
 /// Changes a share group through the control core of this process's node.
 pub(super) async fn change(env: &HandleEnv, group: &str, edit: Edit) -> Result<()> {
-    match env.client.ask(Request::Queues(vec![QueueChange { group: group.to_owned(), edit }])).await {
+    match (env.control)(Request::Queues(vec![QueueChange { group: group.to_owned(), edit }])).await {
         Some(Reply::AlterConfigs(mut all)) if all.len() == 1 => all.remove(0).map_err(Error::refused),
         _ => Err(Error::stopped()),
     }

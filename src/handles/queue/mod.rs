@@ -23,7 +23,7 @@ use crate::kafka::messages::fetch::PartitionData;
 use crate::metadata::command::Edit;
 use crate::metadata::request::{ConfigChange, ConfigOp};
 
-/// Builds a [`Queue`]. [`Engine::queue`](super::Engine::queue) returns it.
+/// Builds a [`Queue`]. `Engine::queue` returns it.
 #[derive(Debug)]
 #[must_use = "call `open`"]
 pub struct QueueBuilder {
@@ -35,7 +35,8 @@ pub struct QueueBuilder {
 }
 
 impl QueueBuilder {
-    pub(super) fn new(env: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
+    #[doc(hidden)]
+    pub fn new(env: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
         Self {
             env: Arc::clone(env),
             group: group.to_owned(),

@@ -18,10 +18,10 @@ use highwater_shards::time::Instant;
 
 use super::calls::{RETRY_BACKOFF, Replied, WorkerCalls};
 use super::{Job, jobs};
-use crate::api::coordinator::{Coordinator, REQUEST_TIMEOUT};
-use crate::api::remote_changes;
-use crate::api::timer::Sleep;
+use crate::coordinator::{Coordinator, REQUEST_TIMEOUT};
 use crate::handle::{Error, ErrorKind, Result};
+use crate::remote_changes;
+use crate::timer::Sleep;
 
 const TAKE_BYTES: u32 = 8 << 20;
 /// How long a partition may be silent before the next one is asked.
@@ -259,10 +259,34 @@ impl TakeState {
 
 #[cfg(test)]
 mod tests {
+    use highwater::runtime::Command;
+    use highwater::{Config, Engine, Record, Topic};
+
     use super::*;
-    use crate::api::tests::builder;
-    use crate::api::{Engine, Queue, Record, Remote, Topic};
+    use crate::core_mask::CoreMask;
     use crate::handle::block_on;
+    use crate::handle_env::{HandleEnv, asking};
+    use crate::process::Process;
+    use crate::{Queue, QueueBuilder, Remote};
+
+    /// Like `Engine::queue`, which returns the type of another copy of this crate.
+    fn queue_of(engine: &Engine) -> QueueBuilder {
+        let (env, commands) = (&engine.env, engine.client().commands);
+        let routes = asking(commands.clone(), |node, reply| Command::Connect { node, reply });
+        let incarnation = env.world.incarnation().unwrap();
+        let process = Process::with_node(env.gates.clone(), routes, incarnation, CoreMask::of_main_thread());
+        let env = HandleEnv {
+            node: env.node,
+            images: env.images.clone(),
+            gates: env.gates.clone(),
+            control: asking(commands, |request, reply| Command::Request { request, reply }),
+            defaults: env.defaults.clone(),
+            world: process.into_world(),
+            remote: None,
+            stop: Default::default(),
+        };
+        QueueBuilder::new(&env.into(), "g", "jobs")
+    }
 
     fn publish(engine: &Engine, value: &str) {
         engine.producer("jobs").open().unwrap().publish(Record::new(value)).wait().unwrap();
@@ -277,12 +301,13 @@ mod tests {
     fn with_late_reply(name: &str, lock_ms: u32, test: impl Fn(&Engine, &Queue)) {
         for is_remote in [false, true] {
             let folder = std::env::temp_dir().join(format!("highwater-{name}-{}", std::process::id()));
-            let engine = builder(&folder).start().unwrap();
+            let mut config = Config::new(&folder);
+            (config.cores.shard_count, config.cores.pin) = (Some(2), Some(false));
+            let engine = Engine::start(config).unwrap();
             engine.create_topic(Topic::new("jobs").partitions(1)).wait().unwrap();
             ["first", "late"].into_iter().for_each(|value| publish(&engine, value));
             let remote = Remote::connect(&engine.addresses().clients.unwrap().to_string()).unwrap();
-            let queue =
-                if is_remote { remote.queue("g", "jobs").unwrap() } else { engine.queue("g", "jobs") };
+            let queue = if is_remote { remote.queue("g", "jobs").unwrap() } else { queue_of(&engine) };
             let queue = queue.setting("share.auto.offset.reset", "earliest");
             let queue = queue.setting("share.record.lock.duration.ms", lock_ms).open().wait().unwrap();
             queue.accept([&take_one(&queue)]).wait().unwrap();
@@ -300,7 +325,7 @@ mod tests {
     #[test]
     fn late_job_that_another_worker_has_accepted_does_not_come_again() {
         with_late_reply("late-expired", 2000, |engine, stalled| {
-            let other = engine.queue("g", "jobs").open().wait().unwrap();
+            let other = queue_of(engine).open().wait().unwrap();
             let job = take_one(&other);
             assert_eq!((job.offset, job.delivery), (1, 2), "the first lock has expired");
             other.accept([&job]).wait().unwrap();

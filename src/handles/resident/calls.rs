@@ -11,8 +11,8 @@ use tokio::sync::{mpsc, oneshot};
 use super::Resident;
 use super::core::Partition;
 use super::saves::SaveThread;
-use crate::api::handle_env::HandleEnv;
 use crate::handle::{Error, ErrorKind, Pending, Result};
+use crate::handle_env::HandleEnv;
 
 /// Maximum number of calls in a shard's queue. The same limit applies separately to the calls that a shard defers until
 /// their partitions are ready. A call that exceeds either limit fails.
@@ -48,7 +48,7 @@ impl<R: Resident> QueuedResidentCall<R> {
 }
 
 /// What the engine keeps in order to reach the application's `Resident` objects, one on each shard.
-pub(in crate::api) struct ResidentQueues<R: Resident> {
+pub(crate) struct ResidentQueues<R: Resident> {
     /// The queue of calls to each shard.
     pub(super) queues: Arc<[mpsc::Sender<QueuedResidentCall<R>>]>,
     /// Keeps the snapshot writer alive until the shards have stopped. Dropping the writer blocks until the final
@@ -75,7 +75,8 @@ impl<R: Resident> fmt::Debug for Calls<R> {
 }
 
 impl<R: Resident> Calls<R> {
-    pub(in crate::api) fn new(env: &Arc<HandleEnv>, residents: &(dyn Any + Send + Sync)) -> Option<Self> {
+    #[doc(hidden)]
+    pub fn new(env: &Arc<HandleEnv>, residents: &(dyn Any + Send + Sync)) -> Option<Self> {
         let queues = Arc::clone(&residents.downcast_ref::<ResidentQueues<R>>()?.queues);
         Some(Self { queues, env: Arc::clone(env) })
     }

@@ -12,9 +12,9 @@ use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionI
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::time::Instant;
 
-use crate::api::record::Record;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::image::Image;
+use crate::record::Record;
 
 /// Maximum number of unanswered [`Core::read`] calls on one core.
 pub(super) const READS_MAX: usize = 64;

@@ -20,11 +20,10 @@ use super::core::{AppendId, Partition, ReadId};
 use super::replay::{ResidentPartition, ResidentRunner, records_of};
 use super::retention::RetentionGuard;
 use super::saves::{SaveThread, SaveThreadJob};
-use crate::config::Config;
+use crate::ExtensionSettings;
 use crate::handle::{Error, ErrorKind, Reason, Result, block_on};
 use crate::metadata::collect::Collect as _;
 use crate::metadata::topic_config::TopicDefaults;
-use crate::runtime::CoreMask;
 
 /// Backoff between two requests to change retention.
 const RETENTION_BACKOFF: Duration = Duration::from_secs(1);
@@ -38,21 +37,19 @@ const HANDOFF_TIMER: Token = Token(u64::MAX - 1);
 type AnyGuest = Box<dyn Guest>;
 
 /// Creates one queue of calls per shard. Returns the queues' senders, and a factory that creates each shard's guest.
-pub(in crate::api) fn prepare<R: Resident>(
+pub(crate) fn prepare<R: Resident>(
     make: Arc<dyn Fn(ShardId) -> R + Send + Sync>,
-    config: &Config,
-    shards: usize,
-    helpers: CoreMask,
+    settings: &ExtensionSettings,
 ) -> io::Result<(ResidentQueues<R>, impl Fn(ShardId) -> AnyGuest + Send + Sync + use<R>)> {
-    let saves = Arc::new(SaveThread::start(&config.storage.data_dir, helpers)?);
-    let receivers: Vec<_> = (0..shards).map(|_| SegQueue::new()).collect();
+    let saves = Arc::new(SaveThread::start(&settings.data_dir, settings.helpers)?);
+    let receivers: Vec<_> = (0..settings.shards).map(|_| SegQueue::new()).collect();
     let queues = receivers.iter().map(|place| {
         let (sender, receiver) = mpsc::channel(CALLS_MAX);
         place.push(receiver);
         sender
     });
     let residents = ResidentQueues::<R> { queues: queues.collect(), _saves: Arc::clone(&saves) };
-    let defaults = config.topic_defaults();
+    let defaults = settings.defaults.clone();
     let guest = move |shard: ShardId| {
         let calls = receivers[usize::from(shard.0)].pop().expect("each shard is made once");
         Box::new(ResidentGuest::new(make(shard), calls, Arc::clone(&saves), defaults.clone()))

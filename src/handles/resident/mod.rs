@@ -30,14 +30,14 @@ use super::record::Records;
 use crate::handle::Result;
 
 /// A type-erased `ResidentQueues<R>`: the queues that carry requests to the application's object on each shard.
-/// [`Engine::resident`](super::Engine::resident) downcasts it.
-pub(super) type AnyResidentQueues = Arc<dyn Any + Send + Sync>;
+/// `Engine::resident` downcasts it.
+pub type AnyResidentQueues = Arc<dyn Any + Send + Sync>;
 
 /// State that lives on a core of the node, such as the accounts or order book of that core's partitions. Each shard
 /// creates one instance on its thread. No method may block, because that would stall all partitions of the core.
 ///
 /// A panic in a method ends the node, and all unanswered calls fail. The program can then start another node; see
-/// [`Engine::ended`](crate::Engine::ended).
+/// `Engine::ended`.
 ///
 /// ```
 /// use std::collections::BTreeMap;

@@ -15,8 +15,8 @@ use highwater_shards::time::Instant;
 use super::Resident;
 use super::core::{AppendId, Core, Partition, ResidentAction, ResidentReads};
 use super::saves::{ResidentSnapshot, SaveThread};
-use crate::api::record::Records;
 use crate::handle::{Error, ErrorKind, Result};
+use crate::record::Records;
 
 /// How long an append may wait for replication.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(30);

@@ -12,14 +12,14 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use highwater_shards::ids::{LeaderEpoch, PartitionId};
+use highwater_store::folder::{Folder as _, FsFolder};
 use serde::{Deserialize, Serialize};
 
+use crate::core_mask::CoreMask;
 use crate::descriptors::wait_to_open;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::envelope::{self, Schema};
 use crate::metadata::image::Image;
-use crate::runtime::CoreMask;
-use crate::store::folder::{Folder as _, FsFolder};
 
 const SAVED: Schema = Schema { name: "saved state of a resident", kind: 24, schema: 1 };
 /// Maximum size of a snapshot in bytes. Larger snapshots are not saved.

@@ -31,13 +31,13 @@ use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
 use super::senders::ChannelSlot;
-use crate::api::coalescing::{CoalescingWindow, WaiterInterest};
-use crate::api::handle_env::{BATCH_BYTES_MAX, HandleEnv};
-use crate::api::routes::LeaderRoutes;
-use crate::api::stop::{AcceptedWork, Undone};
-use crate::api::timer::Timer;
+use crate::coalescing::{CoalescingWindow, WaiterInterest};
 use crate::handle::{Error, ErrorKind, Result, sleep_on, wait_on, wait_on_for};
+use crate::handle_env::{BATCH_BYTES_MAX, HandleEnv, deleted_service};
 use crate::metadata::image::{FeatureLevel, Image};
+use crate::routes::LeaderRoutes;
+use crate::stop::{AcceptedWork, Undone};
+use crate::timer::Timer;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// How many bytes may wait for one partition.
@@ -205,13 +205,14 @@ impl<S> fmt::Debug for ServiceHandle<S> {
 }
 
 impl<S: Service> ServiceHandle<S> {
-    pub(in crate::api) fn open(env: &Arc<HandleEnv>, name: &str) -> Result<Self> {
+    #[doc(hidden)]
+    pub fn open(env: &Arc<HandleEnv>, name: &str) -> Result<Self> {
         let queues = CallQueues::open(env, name, TypeSizes::of::<S>(), TIMEOUT)?;
         Ok(Self { queues, may_read: true, may_write: true, service: PhantomData })
     }
 
     /// Returns a clone for a user with these rights on the service's topic.
-    pub(in crate::api) fn restricted(&self, may_read: bool, may_write: bool) -> Result<Self> {
+    pub(crate) fn restricted(&self, may_read: bool, may_write: bool) -> Result<Self> {
         if !may_read && !may_write {
             return Err(Error::denied(&self.queues.name));
         }
@@ -225,7 +226,7 @@ impl<S: Service> ServiceHandle<S> {
     pub fn with_timeout(&self, time: Duration) -> Result<Self> {
         let CallQueues { env, name, .. } = &*self.queues;
         if !self.is_current() {
-            return Err(super::deleted(name));
+            return Err(deleted_service(name));
         }
         Ok(Self {
             queues: CallQueues::open(env, name, TypeSizes::of::<S>(), time.min(30 * TIMEOUT))?,
@@ -234,7 +235,7 @@ impl<S: Service> ServiceHandle<S> {
     }
 
     /// Whether the service has not been deleted since the handle was opened.
-    pub(in crate::api) fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         self.queues.routes.check_topic().is_ok()
     }
 
@@ -593,7 +594,7 @@ impl CallQueues {
 
     fn send(&self, index: usize, state: &mut CallQueueState, now: Instant) -> Result<()> {
         let (image, partition) = (self.env.image(), (index / MODES.len()) as u32);
-        let topic = image.topic_by_id(self.routes.id).ok_or_else(|| super::deleted(&self.name))?;
+        let topic = image.topic_by_id(self.routes.id).ok_or_else(|| deleted_service(&self.name))?;
         let of = topic.partition(PartitionIndex(partition));
         let is_near = MODES[index % MODES.len()] == CallMode::Stale
             && !state.needs_leader

@@ -44,7 +44,7 @@
 //! ```
 //!
 //! [`Remote`](super::Remote) calls it from a process without a node, a [`Protocol`](super::Protocol) from the node's own
-//! cores, and [`testing`](crate::testing) runs it under faults.
+//! cores, and `testing` runs it under faults.
 
 mod handle;
 mod receiver;
@@ -67,7 +67,6 @@ pub use highwater_services::service::{Lookup, LookupFn, Pushing, Service, Step};
 
 use super::handle_env::{CHANGE_TIMEOUT, HandleEnv};
 use super::topic::Topic;
-use crate::config::{Cluster, Mode};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::declarations::REPLICATION_FACTOR;
 use crate::metadata::image::{FeatureLevel, Image};
@@ -94,24 +93,16 @@ fn error_message(error: PartitionError) -> String {
     }
 }
 
-pub(super) fn deleted(name: &str) -> Error {
-    Error::deleted(name).reworded(format!("the service `{name}` was deleted, with its state"))
-}
-
 /// Refuses a topic that only a service may change.
 pub(super) fn check_ordinary(topic: &crate::metadata::image::Topic) -> Result<()> {
     let words = || format!("`{}` belongs to a service, which alone writes and trims it", topic.name);
     Purpose::of(topic).map_or(Ok(()), |_| Err(Error::new(ErrorKind::Invalid, words())))
 }
 
-/// Returns the topic with replicas, if it names none: three in a cluster that has as many founders.
-pub(super) fn replicated(Topic(mut log): Topic, cluster: &Cluster, image: &Image) -> Topic {
-    // A node may leave itself out of its seeds.
-    let others = cluster.seeds.iter().filter(|seed| **seed != cluster.cluster_advertised()).count();
-    let founders = if cluster.mode == Mode::Cluster { (1 + others).min(3) } else { 1 };
-    let own = u16::try_from(cluster.topic_defaults.replication_factor).unwrap_or(u16::MAX);
-    let usual = image.agreed_as(REPLICATION_FACTOR).unwrap_or(own);
-    log.replication_factor.get_or_insert(usual.max(founders as u16));
+/// Returns the topic with replicas, if it names none: the cluster's default, but at least `replicas_min`.
+pub(super) fn replicated(Topic(mut log): Topic, replicas_min: u16, env: &HandleEnv) -> Topic {
+    let usual = env.image().agreed_as(REPLICATION_FACTOR).unwrap_or(env.defaults.replication_factor);
+    log.replication_factor.get_or_insert(usual.max(replicas_min));
     Topic(log)
 }
 
@@ -119,11 +110,11 @@ pub(super) fn replicated(Topic(mut log): Topic, cluster: &Cluster, image: &Image
 pub(super) async fn create(
     env: Arc<HandleEnv>,
     Topic(log): Topic,
-    mode: Mode,
+    is_standalone: bool,
     outcome: tokio::sync::watch::Sender<Result<()>>,
 ) {
     for attempt in 1.. {
-        let created = try_to_create(&env, &log, mode).await;
+        let created = try_to_create(&env, &log, is_standalone).await;
         if let Err(error) = &created
             && (attempt == QUIET_ATTEMPTS
                 || (error.kind() == ErrorKind::Exists && *outcome.borrow() != created))
@@ -138,7 +129,7 @@ pub(super) async fn create(
     }
 }
 
-async fn try_to_create(env: &Arc<HandleEnv>, log: &NewTopic, mode: Mode) -> Result<()> {
+async fn try_to_create(env: &Arc<HandleEnv>, log: &NewTopic, is_standalone: bool) -> Result<()> {
     let with = |mut topic: NewTopic, purpose: Purpose| {
         let half = topic.replication_factor.unwrap_or(1).div_ceil(2).to_string();
         let usual =
@@ -151,7 +142,7 @@ async fn try_to_create(env: &Arc<HandleEnv>, log: &NewTopic, mode: Mode) -> Resu
         topic
     };
     let wanted = log.partitions;
-    prepare(env, &log.name, mode).await?;
+    prepare(env, &log.name, is_standalone).await?;
     let log = ensure(env, with(log.clone(), Purpose::Log), Purpose::Log).await?;
     // Snapshots replace records that are on disk, so they are flushed whatever the log's durability is.
     let config = vec![("highwater.durability".into(), Some("fsync".into()))];
@@ -185,7 +176,7 @@ pub(super) fn check_partitions(name: &str, partitions: u32, wanted: Option<u32>)
 }
 
 /// Makes sure that a new service cannot load the state of a deleted one, and has the newest format that all nodes know.
-async fn prepare(env: &HandleEnv, name: &str, mode: Mode) -> Result<()> {
+async fn prepare(env: &HandleEnv, name: &str, is_standalone: bool) -> Result<()> {
     let (image, snapshots) = (env.image(), snapshots_of(name));
     if image.topic(name).is_some() {
         return Ok(());
@@ -196,11 +187,11 @@ async fn prepare(env: &HandleEnv, name: &str, mode: Mode) -> Result<()> {
         return Err(Error::new(ErrorKind::Exists, words));
     }
     // A cluster reaches the second level by itself.
-    let owners = (mode != Mode::Cluster).then_some(FeatureLevel::ADDRESS_OWNERS);
+    let owners = is_standalone.then_some(FeatureLevel::ADDRESS_OWNERS);
     for level in [FeatureLevel::PUSHES].into_iter().chain(owners).filter(|level| image.feature_level < *level)
     {
         // The service also runs if a node is too old for this, or holds the level back.
-        env.client.ask(Request::SetFeatureLevel { level: level.0, timeout: CHANGE_TIMEOUT }).await;
+        (env.control)(Request::SetFeatureLevel { level: level.0, timeout: CHANGE_TIMEOUT }).await;
     }
     Ok(())
 }
@@ -221,21 +212,4 @@ async fn ensure(
         .ok_or_else(|| Error::new(ErrorKind::NotAvailable, "this node does not know them yet"))?;
     let taken = || Error::new(ErrorKind::Exists, format!("`{name}`: {NO_SERVICE}"));
     Some(topic).filter(|topic| Purpose::of(topic) == Some(purpose)).ok_or_else(taken)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn three_founders_give_three_replicas_whether_or_not_a_node_names_itself() {
-        let replicas = |hosts: &[u8]| {
-            let at = |host: u8| std::net::SocketAddr::from(([127, 0, 0, host], 9093));
-            let mut cluster = crate::config::Config::default().cluster;
-            (cluster.mode, cluster.cluster_addr) = (Mode::Cluster, at(1));
-            cluster.seeds = hosts.iter().map(|host| at(*host).into()).collect();
-            replicated(Topic::new("sums"), &cluster, &Image::default()).0.replication_factor.unwrap()
-        };
-        assert_eq!([&[1][..], &[1, 2], &[1, 2, 3], &[2, 3], &[2, 3, 4]].map(replicas), [1, 2, 3, 3, 3]);
-    }
 }

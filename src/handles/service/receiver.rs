@@ -19,8 +19,9 @@ use tokio::sync::mpsc;
 
 use super::handle::{Answering, BUFFER, CallQueues, ServiceHandle};
 use super::senders::{ChannelSlot, PushSender, ReceiverTable, UnreadPushes};
-use crate::api::routes::LeaderRoutes;
 use crate::handle::{Error, ErrorKind, Result, sleep_on};
+use crate::handle_env::deleted_service;
+use crate::routes::LeaderRoutes;
 
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 const RETRY: Duration = Duration::from_millis(20);
@@ -231,7 +232,7 @@ impl ChannelPoller {
         let open =
             |topic: &Arc<_>| LeaderRoutes::new(topic, &queues.env, Arc::new(PollAnswers(sender.clone())));
         let Some(routes) = queues.env.image().topic_by_id(queues.routes.id).map(open) else {
-            return super::deleted(&queues.name);
+            return deleted_service(&queues.name);
         };
         let (mut poll, mut heard) = (PushPoll { channel: channel.id, opened_at, next: 0 }, queues.env.now());
         let mut token = Token(0);
@@ -276,7 +277,7 @@ impl ChannelPoller {
         if queues.env.has_stopped() {
             return Err(Error::stopped());
         }
-        queues.routes.check_topic().map_err(|_| super::deleted(&queues.name))?;
+        queues.routes.check_topic().map_err(|_| deleted_service(&queues.name))?;
         if channel.place().failed_changes.load(Ordering::SeqCst) != self.failed_changes {
             let why = "the receiver is cut off, because its handle has failed to open or close an address";
             return Err(channel.error(ErrorKind::NotAvailable, why));

@@ -11,7 +11,7 @@ use highwater_shards::ids::TopicId;
 
 use super::deferred::DeferredWork;
 use super::shared_record::{SharedRecord, offset_of};
-use crate::api::Records;
+use crate::Records;
 
 /// What a decoded record costs beside its bytes: its fields, its header list, and what a protocol derives from it.
 const RECORD_OVERHEAD_BYTES: usize = 512;

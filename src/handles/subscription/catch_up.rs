@@ -12,14 +12,14 @@ use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, ReadOut, Tok
 use highwater_shards::reactor::outside::Answers as _;
 
 use super::cache::RecordSpan;
-use crate::api::Records;
-use crate::api::consumer::ReaderWaker;
-use crate::api::handle_env::HandleEnv;
-use crate::api::inbox::ResponseInbox;
-use crate::api::routes::LeaderRoutes;
-use crate::api::timer::Timer;
+use crate::Records;
+use crate::consumer::ReaderWaker;
 use crate::handle::{Error, ErrorKind, Result};
+use crate::handle_env::HandleEnv;
+use crate::inbox::ResponseInbox;
 use crate::metadata::image::Topic;
+use crate::routes::LeaderRoutes;
+use crate::timer::Timer;
 
 const READ_BYTES: u32 = 128 << 10;
 const RETRY: Duration = Duration::from_millis(50);

@@ -17,9 +17,9 @@ use super::keys::KeyIndex;
 use super::subscriber::{FeedSubscriber, FoundRecord, RecordLookup};
 use super::tail::{TailEvent, TailReaders, TailShare};
 use super::{KeyFilter, SharedRecord, SubscriberOutput, Subscription};
-use crate::api::Records;
-use crate::api::handle_env::HandleEnv;
+use crate::Records;
 use crate::handle::{Error, ErrorKind, Result};
+use crate::handle_env::HandleEnv;
 
 /// The most that each of a core's two caches holds. The log's own cache is behind them.
 const CACHE_BYTES_MAX: usize = 8 << 20;
@@ -56,7 +56,7 @@ impl FilterMemory {
     }
 }
 
-pub(in crate::api) struct TopicFeeds {
+pub(crate) struct TopicFeeds {
     filter_memory: Rc<FilterMemory>,
     tails: Arc<TailReaders>,
     caches: Rc<RefCell<SpanCaches>>,

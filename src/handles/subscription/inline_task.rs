@@ -9,7 +9,7 @@ use std::task::{Context, Wake, Waker};
 
 use futures_util::future::BoxFuture;
 
-use crate::api::pacing;
+use crate::pacing;
 
 /// Gets a poll that is due, and runs it at once or has another thread run it.
 type Dispatch = Box<dyn Fn(DuePoll) + Send + Sync>;

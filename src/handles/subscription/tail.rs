@@ -13,10 +13,10 @@ use highwater_shards::ids::TopicId;
 use tokio::sync::mpsc;
 
 use super::inline_task::{DuePoll, start_inline};
-use crate::api::handle_env::HandleEnv;
-use crate::api::{Consumer, ConsumerBuilder, Records};
 use crate::handle::{Error, ErrorKind, Result};
+use crate::handle_env::HandleEnv;
 use crate::metadata::image::Topic;
+use crate::{Consumer, ConsumerBuilder, Records};
 
 const AHEAD_BYTES: usize = 1 << 20;
 /// After a read that has unpacked to so much, the next one is left to the thread for tasks, and so holds up no shard.
@@ -48,7 +48,7 @@ pub(super) struct TailShare {
 }
 
 #[derive(Default)]
-pub(in crate::api) struct TailReaders(Mutex<BTreeMap<TopicId, mpsc::WeakUnboundedSender<TailSender>>>);
+pub(crate) struct TailReaders(Mutex<BTreeMap<TopicId, mpsc::WeakUnboundedSender<TailSender>>>);
 
 impl TailReaders {
     pub(super) fn join(&self, env: &Arc<HandleEnv>, topic: &Topic) -> TailShare {

@@ -46,7 +46,8 @@ impl fmt::Debug for Transaction {
 }
 
 impl Transaction {
-    pub(super) fn open(env: &Arc<HandleEnv>, id: &str, rights: HandleRights) -> Pending<Self> {
+    #[doc(hidden)]
+    pub fn open(env: &Arc<HandleEnv>, id: &str, rights: HandleRights) -> Pending<Self> {
         if let Err(error) = rights.check(env, Operation::Write, Resource::TransactionalId(id)) {
             return Pending::ready(Err(error));
         }

@@ -16,17 +16,17 @@ use highwater_shards::time::Instant;
 use highwater_shards::transaction::TransactionClaim;
 
 use super::line::{CommitLine, QueuedCommit};
-use crate::api::coordinator::{Coordinator, CoordinatorFailure, REPLACED, REQUEST_TIMEOUT};
-use crate::api::group::{Ending, TransactionInput};
-use crate::api::handle_env::HandleEnv;
-use crate::api::leader_calls::LeaderCalls;
-use crate::api::stop::{AcceptedWork, SharedOutcome, Undone};
+use crate::coordinator::{Coordinator, CoordinatorFailure, REPLACED, REQUEST_TIMEOUT};
+use crate::group::{Ending, TransactionInput};
 use crate::handle::{Error, ErrorKind, Outcome, Reason, Result};
+use crate::handle_env::HandleEnv;
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::kafka::messages::transactions::{
     EndTxnRequest, TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
+use crate::leader_calls::LeaderCalls;
 use crate::metadata::image::Topic;
+use crate::stop::{AcceptedWork, SharedOutcome, Undone};
 
 /// How long a commit may take. The coordinator aborts it after that.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);

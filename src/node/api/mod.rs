@@ -23,87 +23,43 @@
 //! A [`service`] is your replicated state machine, and a [`Protocol`] your own network protocol on the node's cores.
 
 mod advice;
-mod coalescing;
-mod connection;
-mod consumer;
-mod coordinator;
-mod events;
-mod farewell;
-mod group;
-mod handle_env;
-mod host;
-mod inbox;
-mod leader_calls;
-mod link;
-mod pacing;
-mod process;
-mod producer;
-mod protocol;
-mod queue;
-mod record;
-mod remote;
-mod remote_changes;
-mod remote_metadata;
-mod resident;
-mod rights;
-mod routes;
+mod extensions;
 mod running;
-pub mod service;
-mod serving;
-#[doc(hidden)]
-pub mod simulated;
-mod stop;
-mod store;
-mod subscription;
-mod timer;
-mod topic;
-mod topic_changes;
-mod transaction;
-#[doc(hidden)]
-pub mod world;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_handles::handle_env::{CHANGE_TIMEOUT, HandleEnv, asking, deleted_service};
+use highwater_handles::process::Process;
+use highwater_handles::{AnyResidentQueues, rights::HandleRights, topic_changes};
 use highwater_shards::ids::{NodeId, PartitionIndex, ShardId};
 use tokio::sync::{mpsc, watch};
 
 pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Reason, Result};
 #[doc(inline)]
 pub use crate::metadata::security::acl::{Operation, Resource};
-pub use consumer::{Consumer, ConsumerBuilder, Next, Start};
-pub use events::{Event, Events, NextChange};
-pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
+pub use highwater_config::Serving;
+pub use highwater_handles::{
+    AppendId, Caller, Calls, Changes, Consumer, ConsumerBuilder, Core, Deliveries, Delivery, Event, Events,
+    Full, Group, GroupBuilder, GroupEvent, Job, KeyFilter, Next, NextChange, NextEvent, OnCores, Partition,
+    Placed, Producer, ProducerBuilder, Protocol, ProtocolLimits, Queue, QueueBuilder, Read, ReadId, Record,
+    Records, Remote, RemoteBuilder, Resident, Session, SessionHandle, SharedRecord, Start, Store,
+    Subscription, Topic, Transaction, Upcoming, fetched, service, simulated, world,
+};
 pub use highwater_shards::batch::Compression;
-pub use producer::{Deliveries, Delivery, Full, Placed, Producer, ProducerBuilder};
-pub use protocol::{Protocol, ProtocolLimits, Session, SessionHandle};
-pub use queue::{Job, Queue, QueueBuilder};
-pub use record::{Read, Record, Records};
-pub use remote::{Remote, RemoteBuilder};
-pub use resident::{AppendId, Caller, Calls, Core, Partition, ReadId, Resident};
-pub use serving::{OnCores, Serving};
-pub use store::{Changes, Store, Upcoming};
-pub use subscription::{KeyFilter, SharedRecord, Subscription};
-pub use topic::Topic;
-pub use transaction::Transaction;
 
-pub use record::fetched;
-
-use handle_env::{CHANGE_TIMEOUT, HandleEnv};
-use process::Process;
-use resident::AnyResidentQueues;
-use rights::HandleRights;
 use running::{Running, RunningNode};
 use service::{Service, ServiceHandle};
 
+use crate::boot::{Addresses, boot_extended, plan_cores};
 use crate::config::{Config, LoadedConfig, Mode, Setting, Sources, check, check_values, load};
+use crate::core_mask::CoreMask;
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{block_on, wait_on_for};
 use crate::metadata::request::{Reply, Request};
-use crate::runtime::boot::{Addresses, boot_extended, plan_cores};
-use crate::runtime::{Command, CoreMask, NodeError, Snapshot, ask};
+use crate::runtime::{Command, NodeError, Snapshot, ask};
 
 /// Builds a node's configuration. It starts from the defaults and overrides individual keys.
 #[derive(Debug, Default)]
@@ -177,6 +133,16 @@ impl Settings for &LoadedConfig {
     }
 }
 
+impl Settings for Serving {
+    fn checked(self) -> Result<LoadedConfig, Failure> {
+        self.config.checked()
+    }
+
+    fn on_cores(&self) -> OnCores {
+        self.on_cores.clone()
+    }
+}
+
 fn setting(path: &str, value: String) -> Setting {
     let flag = format!("{path}={value}");
     Setting { path: path.to_owned(), value, flag }
@@ -193,7 +159,8 @@ pub struct Engine {
     addresses: Addresses,
     commands: mpsc::Sender<Command>,
     ready: watch::Receiver<bool>,
-    env: Arc<HandleEnv>,
+    #[doc(hidden)]
+    pub env: Arc<HandleEnv>,
     advice: Vec<String>,
     resident: Option<AnyResidentQueues>,
     /// Whether the topics of each of the program's services are there.
@@ -229,14 +196,14 @@ impl Engine {
             highwater_base::warn!("{warning}");
         }
         let (plan, claims) = plan_cores(loaded)?;
-        crate::runtime::boot::log_start(&loaded.config, &plan);
-        let helpers = CoreMask::for_helpers(&plan);
-        let (extensions, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len(), helpers)?;
+        crate::boot::log_start(&loaded.config, &plan);
+        let helpers = CoreMask::for_helpers(&plan.shards);
+        let settings = extensions::settings(&loaded.config, plan.shards.len(), helpers);
+        let (extensions, resident, hosts) = on_cores.prepare(&settings)?;
         let (node, incarnation) =
             boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;
-        let client = Client { commands: node.commands.clone() };
-        let process =
-            Arc::new(Process::with_node(node.gates.clone(), node.commands.clone(), incarnation, helpers));
+        let routes = asking(node.commands.clone(), |node, reply| Command::Connect { node, reply });
+        let process = Process::with_node(node.gates.clone(), routes, incarnation, helpers);
         if on_cores.uses_handles() || loaded.config.cluster.mode == Mode::Cluster {
             process.start_threads();
         }
@@ -244,14 +211,14 @@ impl Engine {
             node: loaded.config.cluster.node_id,
             images: node.images.clone(),
             gates: node.gates.clone(),
-            client,
+            control: asking(node.commands.clone(), |request, reply| Command::Request { request, reply }),
             defaults: loaded.config.topic_defaults(),
-            world: process,
+            world: process.into_world(),
             remote: None,
             stop: Default::default(),
         };
         let env = Arc::new(env);
-        let services = on_cores.start(&hosts, &env, &node, &loaded.config);
+        let services = on_cores.start(&hosts, &env, &node.addresses.protocols, &node.ready, &settings);
         Ok(Self {
             env: Arc::clone(&env),
             services,
@@ -382,7 +349,7 @@ impl Engine {
 
     /// Returns a small key-value store for your application's own data. All nodes of the cluster share the store.
     pub fn store(&self) -> Store {
-        Store(Arc::clone(&self.env))
+        Store::new(&self.env)
     }
 
     /// Returns a stream that reports changes to the cluster's leaders, in-sync replicas, topics and nodes from now on.
@@ -396,7 +363,7 @@ impl Engine {
         &self.advice
     }
 
-    /// Moves this node's replica of a partition to the shard `core`, while it serves. [`Cores::reserved`](crate::Cores)
+    /// Moves this node's replica of a partition to the shard `core`, while it serves. [`Cores::reserved`](crate::config::Cores)
     /// keeps partitions on chosen shards for good.
     pub fn move_to_core(&self, topic: &str, partition: u32, core: u16) -> Pending<()> {
         let (client, name, index) =
@@ -417,7 +384,7 @@ impl Engine {
         let client = self.client();
         Pending::new(async move {
             let snapshot = client.snapshot().await.ok_or_else(Error::stopped)?;
-            Ok(crate::runtime::admin::metrics::render_now(&snapshot))
+            Ok(highwater_admin::render_now(&snapshot))
         })
     }
 
@@ -476,7 +443,7 @@ fn open_service<S: Service>(
 ) -> Result<ServiceHandle<S>> {
     if let Some(created) = created {
         created.borrow().clone()?;
-        env.image().topic(name).ok_or_else(|| service::deleted(name))?;
+        env.image().topic(name).ok_or_else(|| deleted_service(name))?;
     }
     ServiceHandle::open(env, name)
 }

@@ -4,13 +4,15 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::farewell::Farewell;
-use super::handle_env::HandleEnv;
-use super::stop::SharedOutcome;
+use highwater_handles::farewell::Farewell;
+use highwater_handles::handle_env::HandleEnv;
+use highwater_handles::stop::SharedOutcome;
+
+use crate::boot::Node;
 use crate::config::CoreClaims;
+use crate::core_mask::CoreMask;
 use crate::handle::{Error, ErrorKind, Pending, Reason, block_on, may_block};
-use crate::runtime::boot::Node;
-use crate::runtime::{Command, CoreMask, NodeError};
+use crate::runtime::{Command, NodeError};
 
 /// Stops the node when it is dropped.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use crate::error::Failure;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use crate::kafka::messages::groups::OffsetFetchRequest;
-use crate::runtime::{Command, NodeClient};
+use crate::{Command, NodeClient};
 
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Followers serve only clients that name a rack. No node is in this one, so a leader does not point elsewhere.

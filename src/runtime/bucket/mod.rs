@@ -29,7 +29,7 @@ use highwater_shards::mail::{Answer, Op, PartitionError, ReadOut, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Gate, Visitor};
 use highwater_shards::time::Instant;
-pub(crate) use highwater_tier::Status;
+pub use highwater_tier::Status;
 use highwater_tier::{Fault, Findings, Listed, Offsets, Safeguards, Scope, Settings, Tier, World};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::LocalSet;
@@ -61,7 +61,7 @@ type OperatorTask = Box<dyn FnOnce(Rc<Tier<NodeTierIo>>) -> LocalBoxFuture<'stat
 
 /// What the admin port has of the thread.
 #[derive(Clone)]
-pub(crate) struct BucketHandle {
+pub struct BucketHandle {
     status: watch::Receiver<Status>,
     tasks: mpsc::Sender<OperatorTask>,
     restores: watch::Sender<BackgroundRestores>,
@@ -100,7 +100,7 @@ impl BucketHandle {
 }
 
 /// A bucket whose credentials are read.
-pub(super) struct OpenedBucket(BucketClient);
+pub struct OpenedBucket(BucketClient);
 
 fn open(config: &Remote) -> Result<Option<BucketClient>, String> {
     config
@@ -111,7 +111,7 @@ fn open(config: &Remote) -> Result<Option<BucketClient>, String> {
 }
 
 /// Returns why the credentials cannot be read. It changes nothing, so it creates no folder either.
-pub(super) fn check(config: &Remote) -> Option<String> {
+pub fn check(config: &Remote) -> Option<String> {
     config.url.as_ref().filter(|url| !url.starts_with("file:")).and_then(|_| open(config).err())
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NodeTierIo;
 use super::calls::CALL_TIMEOUT;
+use crate::Command;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -18,8 +19,7 @@ use crate::metadata::collect::Collect as _;
 use crate::metadata::request::Request;
 use crate::metadata::services::Purpose;
 use crate::metadata::slots::{is_internal, new_offsets_topic};
-use crate::runtime::Command;
-use crate::runtime::restore::{MetadataRestoreReport, restore};
+use crate::restore::{MetadataRestoreReport, restore};
 
 /// How often a commit is tried while its coordinator is not ready, and the pause in between.
 const TRIES: u32 = 150;

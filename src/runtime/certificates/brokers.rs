@@ -16,12 +16,12 @@ use x509_cert::{Certificate, Version};
 
 use super::algorithms::ALGORITHMS;
 use super::clients::{bare_key, check_dates, damaged, verify_tls12_with_key, verify_version_1};
-use crate::pem::Pem;
+use crate::client::pem::Pem;
 
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 
 #[derive(Debug)]
-pub(in crate::runtime) struct BrokerVerifier {
+pub(crate) struct BrokerVerifier {
     roots: RootCertStore,
     pins: Vec<CertificateDer<'static>>,
     names: Vec<String>,

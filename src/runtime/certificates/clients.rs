@@ -23,8 +23,8 @@ use x509_cert::der::{self, AnyRef, Decode as _, Encode as _, Reader as _, SliceR
 use x509_cert::{AlgorithmIdentifier, Certificate, TbsCertificate, Version};
 
 use super::algorithms::ALGORITHMS;
+use crate::client::pem::Pem;
 use crate::config::ClientAuth;
-use crate::pem::Pem;
 
 /// The size of the shortest RSA key that ring takes, with its DER framing.
 const RSA_KEY_BYTES_MIN: usize = 2048 / 8 + 8;

@@ -27,8 +27,8 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
 use super::listeners;
+use crate::client::pem::Pem;
 use crate::config::{AdminAccess, ClientAuth, Config, Tls, TlsFiles};
-use crate::pem::Pem;
 
 /// The listener name of the admin port. Kafka listener names are upper case, so this name cannot collide with them.
 const ADMIN: &str = "admin";
@@ -37,6 +37,7 @@ const WARN_EVERY_S: i64 = 3600;
 
 /// The state of one listener's certificate.
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "testing", derive(Default))]
 #[non_exhaustive]
 pub struct CertificateStats {
     /// The name of the listener.
@@ -122,7 +123,7 @@ fn build(
     _: ClientAuth,
     _: Option<&ExpectedSubject>,
 ) -> Result<LoadedCertificate, String> {
-    Err(crate::pem::NO_TLS.into())
+    Err(crate::client::pem::NO_TLS.into())
 }
 
 impl ListenerCertificate {
@@ -238,7 +239,6 @@ impl Certificates {
     }
 
     /// Returns a getter for the admin port's current certificate. The getter returns `None` if the port has no TLS.
-    #[cfg(feature = "metrics")]
     pub fn of_admin(&self) -> impl Fn() -> Option<Arc<ListenerTls>> + use<> {
         let entries = self.entries.clone();
         move || {

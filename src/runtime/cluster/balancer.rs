@@ -23,14 +23,14 @@ use tokio::time::timeout;
 
 use super::CHECK_INTERVAL;
 use crate::control::balancing::{BalancerConfig, BalancerStatus, LoadReport, NodeBalancer};
+use crate::data_dir::space;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{FeatureLevel, Image};
 use crate::metadata::request::{Reply, Request};
 use crate::net::body::{Schema, open, seal};
 use crate::net::peers::Peers;
 use crate::net::{Class, Incoming, Network as _};
-use crate::runtime::data_dir::space;
-use crate::runtime::{Command, ask};
+use crate::{Command, ask};
 
 pub(super) const CALL_BALANCER: u16 = 0x0360;
 /// The envelope of what the admin port says of the balancer.
@@ -40,7 +40,7 @@ pub const BALANCER_SCHEMA: Schema =
 
 /// New variants go to the end.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(in crate::runtime) enum BalancerQuery {
+pub(crate) enum BalancerQuery {
     /// Asks any node for its [`LoadReport`].
     Report,
     /// Asks the controller for its [`BalancerStatus`].
@@ -59,7 +59,7 @@ impl BalancerQuery {
     }
 }
 
-pub(in crate::runtime) struct BalancerSetup {
+pub struct BalancerSetup {
     pub config: Cell<BalancerConfig>,
     pub rack_aware: bool,
     pub gates: Vec<Gate>,
@@ -70,7 +70,7 @@ pub(in crate::runtime) struct BalancerSetup {
     pub commands: mpsc::WeakSender<Command>,
 }
 
-pub(in crate::runtime) struct BalancerDriver {
+pub(crate) struct BalancerDriver {
     me: NodeId,
     peers: Peers,
     pub setup: BalancerSetup,

@@ -19,6 +19,7 @@ use super::orders::CALL_ORDER;
 use super::quorum::{self, CALL_QUORUM};
 use super::transactions::{CALL_TXN, on_txn_call};
 use super::{CALL_QUERY, ClusterDriver, ClusterEffect, ClusterPhase, JoinedCluster, OnChanged};
+use crate::NodeError;
 use crate::config::HostPort;
 use crate::control::addresses::check_move;
 use crate::control::addresses::roster_notice::CALL_ROSTER;
@@ -36,7 +37,6 @@ use crate::metadata::image::{Endpoint, Image};
 use crate::net::peers::Peers;
 use crate::net::{Class, Incoming, Network as _};
 use crate::raft;
-use crate::runtime::NodeError;
 
 /// Time limit for a request that is forwarded to the leader. The leader may have to wait for another change to end.
 const FORWARD_TIME_MAX: Duration = Duration::from_secs(10);
@@ -88,7 +88,6 @@ impl ClusterDriver {
 
     /// Registers `on_query` as the handler for [`CALL_QUERY`] calls from this cluster's nodes. Returns the handle for
     /// calling those nodes.
-    #[cfg(feature = "metrics")]
     pub fn serve_queries(&mut self, on_query: Box<dyn Fn(Incoming)>) -> Option<Peers> {
         self.on_query = Some(on_query);
         self.peers.clone()

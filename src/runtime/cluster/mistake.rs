@@ -13,9 +13,9 @@ use highwater_shards::ids::NodeId;
 use super::{ClusterDriver, ClusterEffect, ClusterPhase, OnChanged, TaskSlots};
 use crate::control::addresses::roster_notice::{CALL_ROSTER, RosterNotice};
 use crate::control::membership::change::MembershipChangeError;
+use crate::data_dir::replace_file;
 use crate::metadata::image::Image;
 use crate::net::{Class, Incoming, Network as _};
-use crate::runtime::data_dir::replace_file;
 
 /// Lifts the refusal on another member.
 pub(super) const CALL_KEEP: u16 = 0x0207;
@@ -107,7 +107,7 @@ impl ClusterDriver {
     }
 
     /// Lifts the refusal on all members.
-    pub fn keep_cluster(&mut self, reply: OnChanged) -> Option<ClusterEffect> {
+    pub(crate) fn keep_cluster(&mut self, reply: OnChanged) -> Option<ClusterEffect> {
         let (ClusterPhase::Running(running), Some(_)) = (&self.state, &self.mistake.verdict) else {
             reply(Err(MembershipChangeError::refused("this node does not take its cluster for a mistake")));
             return None;

@@ -5,7 +5,7 @@
 //! requests to other nodes run in tasks of their own, and their results come back as [`TaskResult`].
 
 mod addresses;
-pub(super) mod balancer;
+pub mod balancer;
 mod calls;
 mod discovery;
 mod gossip;
@@ -38,14 +38,12 @@ use self::addresses::MemberCall;
 use self::balancer::{BalancerDriver, BalancerSetup};
 use self::gossip::{GossipDriver, GossipSetup};
 pub use self::gossip::{GossipView, KeyChange, KeySecret, MemberInfo};
-pub use self::kafka::KafkaRoute;
-pub(crate) use self::kafka::NodeClient;
 use self::lease::PendingLeaseCalls;
 use self::members::MembershipDriver;
 use self::mistake::MistakeState;
 pub use self::orders::Order;
 pub use self::report::IdentityReport;
-pub(in crate::runtime) use self::transport::PeersSetup;
+pub use self::transport::PeersSetup;
 use super::NodeError;
 use super::core_mask::CoreMask;
 use super::drill::Drill;
@@ -60,6 +58,7 @@ use crate::control::lease::LeaseDurations;
 use crate::control::liveness::{GossipStateChange, Hint};
 use crate::control::membership::change::{Change, MembershipChangeError, MembershipChangeResult};
 use crate::control::{self, ProposalId, membership};
+use crate::fronts::Fronts;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::command::Entry;
 use crate::metadata::image::{Endpoint, Image, Incarnation};
@@ -69,7 +68,6 @@ use crate::net::auth::{PeerIdentity, VERSION};
 use crate::net::peers::{Applicant, ForeignMember, KafkaStream, Peers, Registration, Stream};
 use crate::net::stats::NetStats;
 use crate::raft::{self, AdminError, NoNetwork, Raft, RaftConfig, RaftError, RaftStats, Status};
-use crate::runtime::fronts::Fronts;
 
 /// Interval between two runs of the periodic cluster tasks. These tasks check whether the Raft membership should
 /// change, renew this node's partition leadership lease, and call absent nodes.
@@ -78,10 +76,10 @@ const CHECK_INTERVAL: Duration = forming::CALL_INTERVAL;
 const TASK_RESULTS_MAX: usize = 256;
 
 /// The RPC type code for fetching another node's statistics for the admin page.
-pub(in crate::runtime) const CALL_QUERY: u16 = 0x0340;
+pub const CALL_QUERY: u16 = 0x0340;
 
 /// The settings for forming or joining a cluster.
-pub(in crate::runtime) struct ClusterSetup {
+pub struct ClusterSetup {
     /// This node, with its advertised address.
     pub member: Member,
     pub incarnation: Incarnation,
@@ -103,7 +101,7 @@ pub(in crate::runtime) struct ClusterSetup {
     pub seed: u64,
 }
 
-pub(in crate::runtime) struct ClusterDriver {
+pub struct ClusterDriver {
     member: Member,
     /// The random number of this process.
     run: u64,
@@ -115,7 +113,7 @@ pub(in crate::runtime) struct ClusterDriver {
     voters: Option<u32>,
     peers: Option<Peers>,
     /// `None` for a standalone node.
-    pub balancer: Option<Rc<BalancerDriver>>,
+    pub(crate) balancer: Option<Rc<BalancerDriver>>,
     calls: Option<mpsc::Receiver<Incoming>>,
     /// Answers [`CALL_QUERY`]. `None` in a build without the admin page.
     on_query: Option<Box<dyn Fn(Incoming)>>,
@@ -194,7 +192,7 @@ struct JoinedCluster {
 
 /// The control thread's CPU affinity: `to` is its pinned core, and `helpers` is the mask of the threads that it starts.
 #[derive(Clone, Copy)]
-pub(in crate::runtime) struct ControlAffinity {
+pub struct ControlAffinity {
     pub to: Option<usize>,
     pub helpers: CoreMask,
 }
@@ -212,14 +210,14 @@ impl ControlAffinity {
 }
 
 /// An event returned by [`ClusterDriver::next`].
-pub(in crate::runtime) enum RaftOrClusterEvent {
+pub(crate) enum RaftOrClusterEvent {
     /// An event of the metadata log, which the control loop handles itself.
     Raft(raft::Event),
     /// An event to pass to [`ClusterDriver::handle`].
     Cluster(ClusterEvent),
 }
 
-pub(in crate::runtime) enum ClusterEvent {
+pub(crate) enum ClusterEvent {
     Call(Incoming),
     Applicant(Applicant),
     Stream(Stream),
@@ -233,7 +231,7 @@ pub(in crate::runtime) enum ClusterEvent {
 }
 
 /// The result of a task that sends requests to other nodes.
-pub(in crate::runtime) enum TaskResult {
+pub(crate) enum TaskResult {
     TxnCalled {
         id: control::TxnCallId,
         result: crate::metadata::transactions::TxnResult,
@@ -272,7 +270,7 @@ pub(in crate::runtime) enum TaskResult {
 }
 
 /// An action that the control loop has to carry out.
-pub(in crate::runtime) enum ClusterEffect {
+pub(crate) enum ClusterEffect {
     Input(control::Input),
     /// Tell the failure detector that the node's port is closed.
     PortClosed(NodeId),
@@ -308,7 +306,7 @@ pub struct ClusterView {
 }
 
 /// Callback that delivers the result of a change to its requester.
-pub(in crate::runtime) type OnChanged = Box<dyn FnOnce(MembershipChangeResult)>;
+pub(crate) type OnChanged = Box<dyn FnOnce(MembershipChangeResult)>;
 
 impl ClusterDriver {
     /// Starts the connections to peers. [`Self::begin`] then starts the metadata log.
@@ -376,7 +374,7 @@ impl ClusterDriver {
 
     /// Starts the metadata log if the node is in a cluster. Otherwise starts the search for a cluster. The search
     /// advances as the caller handles the events from [`Self::next`].
-    pub async fn begin(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
+    pub(crate) async fn begin(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
         match &self.state {
             ClusterPhase::Persisting { .. } => self.start_raft().await,
             _ => Ok(Vec::new()),
@@ -384,7 +382,7 @@ impl ClusterDriver {
     }
 
     /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
-    pub async fn next(&mut self, now: impl Fn() -> Instant) -> RaftOrClusterEvent {
+    pub(crate) async fn next(&mut self, now: impl Fn() -> Instant) -> RaftOrClusterEvent {
         let Self {
             calls, applicants, streams, kafka, closed_ports, foreign_members, task_result, state, ..
         } = self;
@@ -440,7 +438,7 @@ impl ClusterDriver {
         RaftOrClusterEvent::Cluster(event)
     }
 
-    pub fn handle(
+    pub(crate) fn handle(
         &mut self,
         now: Instant,
         happened: ClusterEvent,
@@ -478,7 +476,7 @@ impl ClusterDriver {
     ///
     /// Also call this as soon as the metadata leader changes. The lease must be renewed before it expires, and the new
     /// leader should notice quickly if the old leader died.
-    pub fn check_members_and_renew_lease(&mut self, image: &Image) -> Vec<ClusterEffect> {
+    pub(crate) fn check_members_and_renew_lease(&mut self, image: &Image) -> Vec<ClusterEffect> {
         let mut effects = self.check_members(image);
         effects.extend(self.renew_lease().map(ClusterEffect::Input));
         effects
@@ -579,7 +577,7 @@ impl ClusterDriver {
     }
 
     /// Starts the metadata log. Call this once the node's cluster identity is durable.
-    pub async fn start_raft(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
+    pub(crate) async fn start_raft(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
         let ClusterPhase::Persisting { cluster, founders, start } =
             std::mem::replace(&mut self.state, ClusterPhase::Stopped)
         else {
@@ -682,7 +680,7 @@ impl ClusterDriver {
     }
 
     /// Handles an operator's request to change the cluster, or forwards it to the leader.
-    pub fn change(
+    pub(crate) fn change(
         &mut self,
         now: Instant,
         change: Change,

@@ -34,7 +34,7 @@ impl ClusterDriver {
             .drill
             .as_ref()
             .map(|_| "this cluster is a drill: it writes to no bucket, and its mirrors are paused");
-        let meeting = running.related_clusters.list(now).first().map(|_| crate::runtime::drill::MEETING);
+        let meeting = running.related_clusters.list(now).first().map(|_| crate::drill::MEETING);
         IdentityReport {
             other_clusters: running.other_clusters.list(now),
             refusal: self.refusal(),

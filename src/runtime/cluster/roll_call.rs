@@ -12,10 +12,10 @@ use highwater_shards::time::Instant;
 use super::{ClusterDriver, ClusterPhase, TaskResult};
 use crate::control::forming::Absentee;
 use crate::control::forming::wire::{CALL_WHO, RollCallRequest, decode_roll_call, encode_roll_call};
+use crate::drill;
 use crate::metadata::image::Image;
 use crate::net::Incoming;
 use crate::net::peers::ForeignMember;
-use crate::runtime::drill;
 
 const CALL_TIME_MAX: Duration = Duration::from_secs(2);
 

@@ -7,11 +7,11 @@ use tokio::sync::mpsc;
 
 use super::gossip::{DerivedKeys, GossipSetup};
 use super::{ClusterDriver, ClusterPhase};
+use crate::NodeError;
 use crate::config::{self, Config, Congestion, Encryption, PeerSecurity, Security};
 use crate::net::Incoming;
 use crate::net::auth::{PeerIdentity, Secret};
 use crate::net::peers::{self, Options, Peers};
-use crate::runtime::NodeError;
 
 /// The RPC types that may be sent as QUIC 0-RTT data. An attacker can replay such data, so never add an RPC that
 /// changes state, such as a vote or a lease renewal.
@@ -36,7 +36,7 @@ impl ClusterSecrets {
 }
 
 /// The bound sockets and the settings of this node's peer connections.
-pub(in crate::runtime) struct PeersSetup {
+pub struct PeersSetup {
     pub listener: TcpListener,
     secret: Secret,
     next: Option<Secret>,
@@ -62,7 +62,7 @@ impl PeersSetup {
             })?;
         }
         let address = cluster.swim_addr();
-        let socket = crate::runtime::swim::bind(address)
+        let socket = crate::gossip_udp::swim::bind(address)
             .map_err(|error| NodeError::Gossip { address, reason: error.to_string() })?;
         let gossip = GossipSetup {
             socket: socket.into(),
@@ -149,7 +149,7 @@ impl ClusterDriver {
 
     /// Makes new connections use this node's current certificate, if it has one.
     #[cfg(feature = "tls")]
-    pub fn use_certificate(&self, certificates: &crate::runtime::certificates::Certificates) {
+    pub fn use_certificate(&self, certificates: &crate::certificates::Certificates) {
         if let (Some(peers), Some(certificate)) = (&self.peers, certificates.for_peers()) {
             peers.set_certificate(certificate);
         }

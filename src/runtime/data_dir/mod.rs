@@ -130,7 +130,7 @@ impl DataDir {
     }
 
     /// Returns the size of the file system, if it tells.
-    pub(crate) fn disk_bytes(&self) -> Option<u64> {
+    pub fn disk_bytes(&self) -> Option<u64> {
         let disk = rustix::fs::statvfs(&self.path).ok()?;
         Some(disk.f_blocks.saturating_mul(disk.f_frsize)).filter(|&bytes| bytes > 0)
     }
@@ -143,7 +143,7 @@ impl DataDir {
     }
 
     /// Returns why no user could start a node from `path`, without creating or locking the directory.
-    pub(crate) fn obstacle(path: &Path) -> Option<String> {
+    pub fn obstacle(path: &Path) -> Option<String> {
         match path.ancestors().find(|at| at.exists()) {
             Some(file) if !file.is_dir() => {
                 Some(format!("storage.data_dir: {} is not a folder", file.display()))

@@ -81,7 +81,7 @@ pub(super) fn is_vacant(folder: &Path) -> bool {
 }
 
 /// Removes a folder. A mount point cannot be removed, and is left vacant.
-pub(crate) fn remove(folder: &Path) -> io::Result<()> {
+pub fn remove(folder: &Path) -> io::Result<()> {
     if !is_marked(folder) {
         return fs::remove_dir_all(folder);
     }
@@ -90,7 +90,7 @@ pub(crate) fn remove(folder: &Path) -> io::Result<()> {
 }
 
 /// Renames a file or a folder. From or to a mount point, it removes no file before all copies are durable.
-pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     if !is_marked(from) && !is_marked(to) {
         return fs::rename(from, to);
     }

@@ -48,7 +48,7 @@ const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
 const STOPPING: &str = "the node is stopping";
 
 /// The settings of [`LoginChecks`], including the contents of the configured files.
-pub(super) struct LoginSetup {
+pub struct LoginSetup {
     is_standalone: bool,
     first_user: Option<SecurityChange>,
     /// Sends commands to the control core. It is weak, because a strong sender would keep the node running after all
@@ -182,7 +182,7 @@ impl LoginChecker {
                 self.issuer.as_ref().ok_or("no JWKS is configured")?.check(&self.helper, token).await
             }
             #[cfg(not(feature = "tls"))]
-            LoginCheck::Token(_) => Err(crate::pem::NO_TLS.to_owned()),
+            LoginCheck::Token(_) => Err(crate::client::pem::NO_TLS.to_owned()),
         }
     }
 

@@ -16,7 +16,7 @@ use super::source_file::{SourceFile, in_file_words};
 use super::{NO_SOURCES, STOPPING};
 use crate::client::TOO_LARGE;
 use crate::error::Failure;
-use crate::runtime::{Command, NodeClient, ask};
+use crate::{Command, NodeClient, ask};
 
 /// For connecting. A peer may be silent for a few seconds longer.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -53,7 +53,7 @@ struct MirrorThread {
 
 /// Reaches the thread.
 #[derive(Default)]
-pub(crate) struct MirrorHandle(Option<MirrorThread>);
+pub struct MirrorHandle(Option<MirrorThread>);
 
 impl MirrorHandle {
     pub async fn report(&self) -> NodeReports {
@@ -84,7 +84,7 @@ impl MirrorHandle {
         answer.await.map_err(|_| STOPPING)?
     }
 
-    pub(super) fn start(
+    pub fn start(
         (config, plan, memory_bytes): (&Config, &CorePlan, u64),
         gates: &[Gate],
         commands: &mpsc::Sender<Command>,

@@ -65,11 +65,8 @@ impl SourceFile {
         };
         #[cfg(feature = "tls")]
         if tls {
-            let verifier = crate::runtime::certificates::brokers::BrokerVerifier::new(
-                access.roots()?,
-                pins.as_deref(),
-                names,
-            )?;
+            let verifier =
+                crate::certificates::brokers::BrokerVerifier::new(access.roots()?, pins.as_deref(), names)?;
             return Ok(Self {
                 bootstrap,
                 access: ConnectionSecurity { verifier: Some(std::sync::Arc::new(verifier)), ..access },

@@ -19,7 +19,7 @@ use highwater_shards::time::Instant;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::{TEND_PAUSE, free_bytes, has_blocks, preallocate, remove_and_wait, write_noise};
-use crate::runtime::data_dir::{EVACUATION_RESERVE, PARTITIONS};
+use crate::data_dir::{EVACUATION_RESERVE, PARTITIONS};
 
 /// A quota can refuse the file for good while space seems to be free. Each refusal is logged.
 const ERROR_PAUSE: Duration = Duration::from_secs(60);

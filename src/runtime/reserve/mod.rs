@@ -31,7 +31,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use self::evacuation::EvacuationReserve;
 
 /// The first is released last, and only by a start.
-pub(super) const NAMES: [&str; 4] = ["reserve", "reserve.1", "reserve.2", "reserve.3"];
+pub const NAMES: [&str; 4] = ["reserve", "reserve.1", "reserve.2", "reserve.3"];
 /// The size of each file. It far exceeds what the node writes to its databases at startup.
 const BYTES: u64 = 4 << 20;
 /// How much is written at a time where a file cannot be preallocated.
@@ -54,7 +54,7 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const TEND_PAUSE: Duration = Duration::from_secs(2);
 
 /// The reserve of a running node. The control core owns it, and leaves the files to other threads.
-pub(super) struct Reserve {
+pub struct Reserve {
     files: Arc<ReserveFiles>,
     work: Option<JoinHandle<()>>,
     due: Instant,

@@ -35,29 +35,22 @@
 //! Before any timer runs, the driver reads all pending datagrams from the kernel. A process that was paused or starved
 //! therefore sees the acks that arrived meanwhile before it suspects other members.
 
-#![expect(clippy::disallowed_methods, reason = "driver: reads the clock")]
-
-mod resolver;
-mod socket;
-
 use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant as Clock};
 
-use highwater_shards::time::Instant;
-
-use self::socket::GossipSocket;
-use crate::config::HostPort;
-use crate::entropy::entropy;
-use crate::swim::{
+use highwater_base::HostPort;
+use highwater_base::entropy::entropy;
+use highwater_gossip::{
     ConfigError, DATAGRAM_BYTES_MAX, Entropy, Event, Input, Keyring, MemberView, Membership, Output,
     SwimConfig, SwimStats,
 };
+use highwater_shards::time::Instant;
 
-pub(in crate::runtime) use self::resolver::NameResolver;
-pub(in crate::runtime) use self::socket::GossipPort;
-pub use self::socket::bind;
+use crate::resolver::NameResolver;
+pub use crate::socket::bind;
+use crate::socket::{GossipPort, GossipSocket};
 
 /// Maximum number of datagrams handled before timers run. This is more than the socket buffer can hold, so every
 /// datagram that was already waiting is handled before the timers.
@@ -110,7 +103,8 @@ impl Swim {
         Self::start_on(socket.into(), config, keys, seeds)
     }
 
-    pub(in crate::runtime) fn start_on(
+    #[doc(hidden)]
+    pub fn start_on(
         socket: GossipPort,
         config: SwimConfig,
         keys: Keyring,
@@ -184,8 +178,8 @@ impl Swim {
     }
 
     /// Changes the address at which the other members reach this one.
-    #[cfg(feature = "node")]
-    pub(in crate::runtime) fn set_addr(&mut self, addr: SocketAddr) {
+    #[doc(hidden)]
+    pub fn set_addr(&mut self, addr: SocketAddr) {
         self.membership.set_addr(self.now(), addr);
         self.drain();
     }

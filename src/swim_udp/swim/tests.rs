@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::*;
-use crate::swim::Extensions;
+use highwater_gossip::Extensions;
 
 /// Time limit after which a test counts as hanging.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -238,8 +238,9 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
             }
             let by: Vec<_> = at.iter().zip(&taps).map(|(at, tap)| (*at, &tap.socket)).collect();
             taps.iter().for_each(|tap| tap.carry(&by, &mut record));
-            let alive =
-                |member: &Swim| member.members().filter(|m| m.status == crate::swim::Status::Alive).count();
+            let alive = |member: &Swim| {
+                member.members().filter(|m| m.status == highwater_gossip::Status::Alive).count()
+            };
             if members.iter().all(|member| alive(member) == 3) && record.len() > before + 60 {
                 break;
             }

@@ -4,9 +4,9 @@
 #![no_main]
 
 mod connection;
-#[path = "../../../src/node/runtime/logins/jwt.rs"]
+#[path = "../../../src/runtime/logins/jwt.rs"]
 mod jwt;
-#[path = "../../../src/node/config/text.rs"]
+#[path = "../../../src/base/encoding.rs"]
 mod text;
 
 /// What `jwt` needs of the node's configuration.

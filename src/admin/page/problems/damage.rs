@@ -2,7 +2,7 @@
 
 use super::ProblemSeverity::{Critical, Notice, Warning};
 use super::{ClusterProblem, DiagnosisInput, NodeRow, READ_LOG, START, counted};
-use crate::runtime::admin::damage::{DamageFinding, RepairAdvice, nodes};
+use crate::damage::{DamageFinding, RepairAdvice, nodes};
 use crate::text::command;
 
 /// The most partitions that get a problem of their own.

@@ -20,8 +20,8 @@ use super::query::{CoreFigures, NodeFigures};
 use super::topics::TopicHealth;
 use crate::config::{AdminAccess, Config};
 use crate::control::outages::{Domain, Outage};
+use crate::damage::DamageSurvey;
 use crate::metadata::image::{Image, PartitionState, Topic};
-use crate::runtime::admin::damage::DamageSurvey;
 use crate::text::command;
 
 /// An in-sync follower is reported as slow once its lag reaches this many microseconds.
@@ -432,9 +432,9 @@ mod tests {
 
     use super::super::query::StreamFigures;
     use super::*;
+    use crate::damage::NoReportReason;
+    use crate::damage::samples::{damaged, survey, whole};
     use crate::metadata::image::{FeatureLevel, NodeInfo};
-    use crate::runtime::admin::damage::NoReportReason;
-    use crate::runtime::admin::damage::samples::{damaged, survey, whole};
 
     /// Returns an image with one partition per `(ISR, replicas being added)` pair. Every partition is on nodes 1 to 3.
     fn image(partitions: &[(&[u32], &[u32])]) -> Image {

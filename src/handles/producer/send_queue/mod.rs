@@ -17,10 +17,10 @@ use highwater_shards::time::Instant;
 
 use super::delivery::{BatchTicket, Delivery, Hold, RecordTicket, Woken};
 use super::spares::Spares;
-use crate::api::coalescing::{COMMIT_LATENCY_MIN, CoalescingWindow};
-use crate::api::handle_env::ProducerIdAndEpoch;
-use crate::api::record::Record;
+use crate::coalescing::{COMMIT_LATENCY_MIN, CoalescingWindow};
 use crate::handle::{Error, ErrorKind, Outcome, Reason};
+use crate::handle_env::ProducerIdAndEpoch;
+use crate::record::Record;
 
 /// The log remembers so many batches of a producer.
 const IN_FLIGHT_MAX: usize = 5;

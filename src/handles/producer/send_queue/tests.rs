@@ -165,7 +165,7 @@ fn a_caller_refills_its_window_in_one_batch_while_others_are_in_flight() {
     rig.pass(Duration::from_micros(200));
     rig.ack(2, 1);
     let (released, releases) = std::sync::mpsc::channel();
-    rig.queue.hold.release.set(crate::api::coalescing::waker(move || released.send(()).unwrap())).unwrap();
+    rig.queue.hold.release.set(crate::coalescing::waker(move || released.send(()).unwrap())).unwrap();
     for _ in 0..3 {
         rig.push();
         assert!(rig.queue.holds(rig.now));
@@ -185,7 +185,7 @@ fn a_wait_for_a_record_of_another_partition_ends_the_hold() {
     rig.pass(Duration::from_micros(200));
     rig.ack(2, 1);
     let (released, releases) = std::sync::mpsc::channel();
-    rig.queue.hold.release.set(crate::api::coalescing::waker(move || released.send(()).unwrap())).unwrap();
+    rig.queue.hold.release.set(crate::coalescing::waker(move || released.send(()).unwrap())).unwrap();
     rig.push();
     assert!(rig.queue.holds(rig.now));
     let mut other = PartitionSendQueue::new(&"t".into(), 4, SendOptions::default(), &rig.queue.hold);
@@ -395,7 +395,7 @@ fn all_records_without_a_key_fail_after_one_refusal() {
 #[test]
 fn deliveries_follow_their_records_through_a_split_and_a_denial() {
     use futures_util::FutureExt as _;
-    let (mut rig, mut all) = (Rig::new(SendOptions::default()), crate::api::Deliveries::new());
+    let (mut rig, mut all) = (Rig::new(SendOptions::default()), crate::Deliveries::new());
     (0..2).for_each(|tag| all.push(rig.push(), tag));
     let mut next = || all.next().now_or_never().map(|(tag, of)| (tag, of.err().map(|error| error.kind())));
     assert_eq!((rig.sent(), next()), (vec![(0, 0, 2)], None));

@@ -1,4 +1,6 @@
-//! Tests of the application's per-core state (`Resident`), both on a mocked shard and in a full node.
+//! Tests of the application's per-core state (`Resident`) on a mocked shard.
+
+mod node;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, mpsc};
@@ -18,115 +20,13 @@ use super::calls::QueuedResidentCall;
 use super::guest::ResidentGuest;
 use super::saves::{ResidentSnapshot, SaveThread, SaveThreadJob};
 use super::*;
-use crate::api::{Engine, Error, ErrorKind, Pending, Record, Topic as NewTopic};
-use crate::config::Config;
-use crate::handle::block_on_for;
-use crate::kafka::messages::offsets::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
+use crate::Record;
+use crate::handle::{Error, ErrorKind, Pending};
 use crate::metadata::image::{Image, PartitionState, Topic};
 use crate::metadata::request::Reply;
 use crate::metadata::topic_config::TopicDefaults;
 
-/// A sample application that keeps one balance per partition of the topic "transfers". Each record's value is a number,
-/// which is added to the balance.
-#[derive(Default)]
-struct Ledger {
-    balances: BTreeMap<u32, i64>,
-    /// Number of records that were applied, by partition.
-    applied: BTreeMap<u32, i64>,
-    appends: usize,
-    tolerates_gaps: bool,
-    booking: BTreeMap<AppendId, Caller<i64>>,
-    summing: BTreeMap<ReadId, Caller<i64>>,
-    sleeping: Option<Caller<i64>>,
-}
-
-enum Call {
-    Book(i64),
-    Balance,
-    Applied,
-    Sleep,
-    /// `Sum(partition, offset)` adds up the partition's record values, starting at the offset.
-    Sum(u32, u64),
-    /// Starts reads until one is refused, and counts the accepted reads.
-    Flood,
-}
-
-impl Resident for Ledger {
-    type Call = Call;
-    type Answer = i64;
-
-    fn call(&mut self, core: &mut Core<'_>, partition: &Partition, call: Call, caller: Caller<i64>) {
-        match call {
-            Call::Book(amount) => {
-                self.booking.insert(core.append(partition, &[Record::new(&amount.to_le_bytes())]), caller);
-            }
-            Call::Balance => caller.answer(Ok(self.balances[&partition.index()])),
-            Call::Applied => caller.answer(Ok(self.applied.get(&partition.index()).copied().unwrap_or(0))),
-            Call::Sum(index, from) => {
-                let other = core.partition("transfers", index).unwrap();
-                self.summing.insert(core.read(&other, from).unwrap(), caller);
-            }
-            Call::Flood => {
-                caller.answer(Ok((0..1000).map_while(|_| core.read(partition, 0).ok()).count() as i64))
-            }
-            Call::Sleep => {
-                self.sleeping = Some(caller);
-                core.set_timer(1, Duration::ZERO);
-                core.set_timer(2, Duration::from_millis(5));
-                core.set_timer(3, Duration::MAX);
-                core.cancel_timer(1);
-            }
-        }
-    }
-
-    fn timer(&mut self, _: &mut Core<'_>, id: u32) {
-        self.sleeping.take().unwrap().answer(Ok(id.into()));
-    }
-
-    fn appended(&mut self, _: &mut Core<'_>, append: AppendId, offset: Result<u64>) {
-        self.appends += 1;
-        if let Some(caller) = self.booking.remove(&append) {
-            caller.answer(offset.map(u64::cast_signed));
-        }
-    }
-
-    fn fetched(&mut self, _: &mut Core<'_>, read: ReadId, records: Result<Records>) {
-        if let Some(caller) = self.summing.remove(&read) {
-            caller.answer(records.map(|all| all.iter().map(|record| number(record.value().unwrap())).sum()));
-        }
-    }
-
-    fn follows(&self, topic: &str) -> bool {
-        topic == "transfers"
-    }
-
-    fn tolerates_gaps(&self, _: &str) -> bool {
-        self.tolerates_gaps
-    }
-
-    fn begins(&mut self, _: &mut Core<'_>, partition: &Partition, saved: Option<Bytes>) {
-        assert_eq!(self.balances.insert(partition.index(), saved.as_deref().map_or(0, number)), None);
-    }
-
-    fn committed(&mut self, _: &mut Core<'_>, partition: &Partition, records: &Records) {
-        for record in records {
-            *self.balances.get_mut(&partition.index()).unwrap() += number(record.value().unwrap());
-            *self.applied.entry(partition.index()).or_default() += 1;
-        }
-    }
-
-    fn save(&mut self, partition: &Partition) -> Option<Bytes> {
-        Some(self.balances[&partition.index()].to_le_bytes().to_vec().into())
-    }
-
-    fn ends(&mut self, _: &mut Core<'_>, partition: &Partition) {
-        self.balances.remove(&partition.index()).unwrap();
-    }
-}
-
-fn number(bytes: &[u8]) -> i64 {
-    i64::from_le_bytes(bytes.try_into().unwrap())
-}
+include!("ledger.rs");
 
 /// A resident needs nothing of its host's driver.
 struct NoDriver;
@@ -431,40 +331,6 @@ fn calls_wait_for_a_repair_and_then_fail_for_as_long_as_the_log_cannot_be_read()
 }
 
 #[test]
-fn a_followed_topic_loses_records_only_on_request_and_then_calls_say_so() {
-    let folder = std::env::temp_dir().join(format!("highwater-resident-trimmed-{}", std::process::id()));
-    let start =
-        || Engine::start(Config::new(&folder).resident(|_| Ledger::default())).expect("the node starts");
-    let call = |engine: &Engine, call| engine.resident::<Ledger>().unwrap().call("transfers", 0, call).wait();
-    let engine = start();
-    for topic in ["other", "transfers"] {
-        engine.create_topic(NewTopic::new(topic).partitions(1)).wait().expect("a new topic");
-    }
-    let retention = |image: &Image, topic| image.topic(topic).unwrap().config.get("retention.ms").cloned();
-    let mut images = engine.env.images.clone();
-    let is_kept = images.wait_for(|image| retention(image, "transfers").as_deref() == Some("-1"));
-    assert!(block_on_for(&mut Box::pin(is_kept), Duration::from_secs(30)).is_some(), "retention is off");
-    assert_eq!(retention(&engine.env.image(), "other"), None);
-
-    call(&engine, Call::Book(1000)).unwrap();
-    assert_eq!(call(&engine, Call::Balance), Ok(1000));
-    let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 1 }];
-    let topics = vec![DeleteRecordsTopic { name: "transfers".into(), partitions }];
-    let (client, request) =
-        (engine.env.connection(NodeId(1)), DeleteRecordsRequest { topics, timeout_ms: 120_000 });
-    let deleted = crate::handle::block_on(client.call(0..=2, Duration::from_secs(120), request)).unwrap();
-    assert_eq!(deleted.topics[0].partitions[0].low_watermark, 1);
-    drop((client, engine));
-    assert_eq!(call(&start(), Call::Balance), Ok(1000), "the save covers the deleted record");
-
-    // A node that never led the partition has no save.
-    std::fs::remove_dir_all(folder.join("residents")).unwrap();
-    let error = call(&start(), Call::Balance).unwrap_err();
-    assert!(error.to_string().starts_with("transfers/0: the records 0..1 were deleted"), "{error}");
-    std::fs::remove_dir_all(&folder).unwrap();
-}
-
-#[test]
 fn a_resident_gets_a_bounded_number_of_answers_in_one_turn() {
     let mut rig = Rig::new();
     rig.elect(1, 4, None);
@@ -475,81 +341,4 @@ fn a_resident_gets_a_bounded_number_of_answers_in_one_turn() {
     assert_eq!(rig.ledger().appends, ShardHost::TURN_ANSWERS_MAX);
     rig.expire();
     assert_eq!(rig.ledger().appends, ShardHost::TURN_ANSWERS_MAX + 1);
-}
-
-#[test]
-fn state_comes_back_from_its_saves_or_else_from_the_log() {
-    let folder = std::env::temp_dir().join(format!("highwater-resident-{}", std::process::id()));
-    let start = || {
-        let mut config = Config::new(&folder);
-        config.cores.shard_count = Some(2);
-        let engine = Engine::start(config.resident(|_| Ledger::default())).expect("the node starts");
-        let calls = engine.resident::<Ledger>().expect("there is one");
-        (engine, move |partition, call| calls.call("transfers", partition, call))
-    };
-    let (engine, call) = start();
-    assert_eq!(call(0, Call::Balance).wait().unwrap_err().kind(), ErrorKind::Unknown);
-    engine.create_topic(NewTopic::new("transfers").partitions(4)).wait().expect("a new topic");
-    let booked: Vec<_> = (0..100).map(|n| call(n % 4, Call::Book(5))).collect();
-    assert!((0..).zip(booked).all(|(n, offset)| offset.wait() == Ok(n / 4)), "calls keep their order");
-    let producer = engine.producer("transfers").open().unwrap();
-    producer.publish(Record::new(&(-25_i64).to_le_bytes()).partition(1)).wait().unwrap();
-    assert_eq!(call(1, Call::Sleep).wait(), Ok(2));
-    assert_eq!(call(1, Call::Balance).wait(), Ok(100));
-    // Partition 1 is read from its own core and from the other one.
-    for asked in 0..4 {
-        let sum = |from| call(asked, Call::Sum(1, from)).wait();
-        assert_eq!([0, 24, 26].map(sum), [Ok(100), Ok(-20), Ok(0)]);
-        assert_eq!(
-            sum(27).unwrap_err().to_string(),
-            "transfers/1 has the offsets 0..26; 27 is outside of them"
-        );
-        assert_eq!(sum(u64::MAX).unwrap_err().kind(), ErrorKind::Invalid);
-    }
-    assert_eq!(call(1, Call::Flood).wait(), Ok(super::core::READS_MAX as i64));
-    engine.stop().expect("a clean end");
-    assert_eq!(call(1, Call::Balance).wait().unwrap_err().kind(), ErrorKind::Stopped);
-
-    for applied in [0, 26] {
-        let (engine, call) = start();
-        assert_eq!((call(1, Call::Balance).wait(), call(3, Call::Balance).wait()), (Ok(100), Ok(125)));
-        assert_eq!(call(1, Call::Applied).wait(), Ok(applied));
-        assert_eq!(call(1, Call::Sum(1, 25)).wait(), Ok(-25), "a record from before the restart");
-        engine.stop().expect("a clean end");
-        for save in std::fs::read_dir(folder.join("residents")).unwrap() {
-            std::fs::write(save.unwrap().path(), "damaged").unwrap();
-        }
-    }
-    std::fs::remove_dir_all(&folder).unwrap();
-}
-
-#[test]
-fn a_partition_changes_cores_with_its_state_and_its_calls_keep_their_order() {
-    let folder = std::env::temp_dir().join(format!("highwater-resident-moved-{}", std::process::id()));
-    let mut config = Config::new(&folder);
-    (config.cores.shard_count, config.cores.pin, config.storage.journal_file_bytes) =
-        (Some(3), Some(false), 8 << 20);
-    let engine = Engine::start(config.resident(|_| Ledger::default())).expect("the node starts");
-    engine.create_topic(NewTopic::new("transfers").partitions(1)).wait().expect("a new topic");
-    let (ledger, mut booked) = (engine.resident::<Ledger>().unwrap(), 0);
-    for core in [1, 2, 1, 0, 2, 0] {
-        let mut moved = engine.move_to_core("transfers", 0, core);
-        loop {
-            let (has_moved, first) = (moved.wait_for(Duration::ZERO), booked);
-            let calls: Vec<_> = (0..20).map(|_| ledger.call("transfers", 0, Call::Book(3))).collect();
-            booked += 20;
-            assert!(calls.into_iter().map(|call| call.wait().unwrap()).eq(first..booked));
-            if let Some(result) = has_moved {
-                break result.unwrap();
-            }
-        }
-    }
-    engine.move_to_core("transfers", 0, 1).wait().unwrap();
-    assert_eq!(ledger.call("transfers", 0, Call::Balance).wait(), Ok(3 * booked));
-    let applied = ledger.call("transfers", 0, Call::Applied).wait().unwrap();
-    assert!(applied < booked, "each core begins with the save of the last");
-    let refused = engine.move_to_core("transfers", 0, 3).wait().unwrap_err();
-    assert!(refused.to_string().contains("has the cores 0 to 2"), "{refused}");
-    engine.stop().unwrap();
-    std::fs::remove_dir_all(folder).unwrap();
 }

@@ -1,6 +1,8 @@
 //! Tests of whole nodes inside of the test process.
 
 mod damage;
+mod fronts;
+mod groups;
 mod handles;
 mod limits;
 mod panics;
@@ -20,7 +22,7 @@ fn free_address() -> String {
     addresses.find(|address| std::net::TcpListener::bind(address).is_ok()).expect("it never ends")
 }
 
-pub(super) fn builder(folder: &std::path::Path) -> EngineBuilder {
+fn builder(folder: &std::path::Path) -> EngineBuilder {
     let settings = [
         ("cluster.client_addr", &*free_address()),
         ("admin.addr", "none"),
@@ -410,7 +412,7 @@ fn a_topic_is_created_although_nobody_waits_for_it() {
 fn a_node_whose_hosted_shard_is_dropped_ends_with_words_and_can_start_again() {
     use std::io::Write as _;
 
-    use crate::glommio::{Relay, runtime};
+    use highwater_shards::reactor::glommio::{Relay, runtime};
 
     if let Err(why) = highwater_shards::reactor::uring::check_host() {
         return writeln!(std::io::stderr(), "left out, a shard on glommio: {why}").unwrap();
@@ -424,7 +426,9 @@ fn a_node_whose_hosted_shard_is_dropped_ends_with_words_and_can_start_again() {
     let ((shards, hosted), (cancel, cancelled)) =
         (std::sync::mpsc::channel(), tokio::sync::oneshot::channel());
     let executor = runtime::LocalExecutorBuilder::default().spawn(async move || {
-        let run = |_| runtime::spawn_local(crate::glommio::HostedShard::run(hosted.recv().unwrap()));
+        let run = |_| {
+            runtime::spawn_local(highwater_shards::reactor::glommio::HostedShard::run(hosted.recv().unwrap()))
+        };
         let [first, second] = [0, 1].map(run);
         Relay::new().unwrap().wait(cancelled).await.unwrap();
         first.cancel().await;

@@ -6,13 +6,13 @@ use highwater_shards::batch::{Attributes, BatchBuilder, BatchProducer};
 use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence};
 
 use crate::api::{Engine, Start, Topic};
-use crate::client::BlockingClient;
 use crate::handle::block_on;
 use crate::kafka::api::Call;
 use crate::kafka::messages::coordinator::FindCoordinatorRequest;
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use crate::kafka::messages::transactions::EndTxnRequest;
+use highwater_client::BlockingClient;
 
 /// Sends a request to each node in turn until the request succeeds.
 #[expect(clippy::disallowed_methods, reason = "a test that waits for other threads")]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::config::{HostPort, can_be_told};
-use crate::runtime::swim::NameResolver;
+use crate::gossip_udp::resolver::NameResolver;
 
 /// The pause between two looks at the address. It doubles after each look, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(500);

@@ -29,7 +29,7 @@ use zeroize::Zeroizing;
 use crate::net::auth;
 use crate::swim::{KeyError, Keyring};
 
-pub(in crate::runtime) const FILE_NAME: &str = "gossip-keys";
+pub(crate) const FILE_NAME: &str = "gossip-keys";
 const FORMAT: &str = "highwater-gossip-keys 1";
 const END: &str = "\nend\n";
 /// Maximum size of the file in bytes. A valid file holds at most four keys and is always smaller.
@@ -57,7 +57,7 @@ impl NumberedSecret {
 /// The gossip keys derived from the configured secrets. `first` comes from the cluster secret. `next` comes from the
 /// second secret that is configured during a rotation.
 #[derive(PartialEq)]
-pub(in crate::runtime) struct DerivedKeys {
+pub(crate) struct DerivedKeys {
     first: NumberedSecret,
     pub(super) next: Option<NumberedSecret>,
 }

@@ -18,13 +18,13 @@ use tokio::time::Instant;
 use self::address::OwnAddress;
 pub(super) use self::keys::DerivedKeys;
 use self::keys::{KeyFile, NumberedSecret};
+use crate::NodeError;
 use crate::config::{self, HostPort};
 use crate::control::forming::ClusterId;
 use crate::control::liveness::{GossipStateChange, Hint};
+use crate::gossip_udp::{socket::GossipPort, swim::Swim};
 use crate::metadata::image::{Endpoint, Incarnation};
 use crate::net::auth::Secret;
-use crate::runtime::NodeError;
-use crate::runtime::swim::{GossipPort, Swim};
 use crate::swim::{self, Encryption, Event, KeyError, Keyring, Status, SwimConfig, SwimStats};
 
 /// Number of gossip rounds per ping interval.
@@ -35,7 +35,7 @@ const WARN_OF_KEYS_EVERY: Duration = Duration::from_secs(60);
 const METADATA_FORMAT: u8 = 1;
 
 /// The settings of gossip that are known before the node is in a cluster.
-pub(in crate::runtime) struct GossipSetup {
+pub(crate) struct GossipSetup {
     pub socket: GossipPort,
     /// The address at which other nodes reach the socket.
     pub advertised: HostPort,
@@ -415,7 +415,7 @@ mod tests {
     }
 
     fn gossip(name: &str, bound: &str, advertised: &str) -> GossipDriver {
-        let socket = crate::runtime::swim::bind(bound.parse().unwrap()).unwrap();
+        let socket = crate::gossip_udp::swim::bind(bound.parse().unwrap()).unwrap();
         let advertised = HostPort { host: advertised.into(), port: socket.local_addr().unwrap().port() };
         let config = config::Config::default().cluster.swim;
         let data_dir = std::env::temp_dir().join(format!("highwater-gossip-{}-{name}", std::process::id()));

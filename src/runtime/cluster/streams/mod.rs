@@ -10,10 +10,10 @@ use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::{AuthenticatedPeerConn, ToDriver};
 
 use super::{ClusterDriver, ClusterEffect, ClusterPhase, TaskResult};
+use crate::fronts::Fronts;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{Image, NodeInfo};
 use crate::net::peers::{Registration, Stream};
-use crate::runtime::fronts::Fronts;
 
 /// Maximum number of pending connection requests per shard. Further requests fail immediately.
 pub(super) const DIALS_MAX: usize = 1024;
@@ -45,7 +45,13 @@ impl ClusterDriver {
     ///
     /// Returns `None` if the task has started. Otherwise returns a failure message, which the caller must deliver to
     /// the local shard.
-    pub fn dial(&self, from: ShardId, node: NodeId, shard: ShardId, image: &Image) -> Option<ClusterEffect> {
+    pub(crate) fn dial(
+        &self,
+        from: ShardId,
+        node: NodeId,
+        shard: ShardId,
+        image: &Image,
+    ) -> Option<ClusterEffect> {
         let failed = || Some(to_driver(from, ToDriver::DialFailed { node, shard }));
         let (Some(peers), Some(info)) = (&self.peers, image.nodes.get(&node)) else { return failed() };
         let slot = self.dials.get(usize::from(from.0)).and_then(|dials| dials.take(DIALS_MAX));

@@ -121,7 +121,7 @@ impl Node {
             shards: SHARDS,
             seed: u64::from(id),
         };
-        let pin = ControlAffinity { to: None, helpers: crate::runtime::CoreMask::of_main_thread() };
+        let pin = ControlAffinity { to: None, helpers: crate::core_mask::CoreMask::of_main_thread() };
         let cluster = ClusterDriver::new(setup, pin).unwrap();
         cluster.peers.as_ref().unwrap().set_cluster("MDEyMzQ1Njc4OWFiY2RlZg".parse().unwrap());
         let mut hears = Vec::new();

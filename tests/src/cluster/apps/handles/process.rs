@@ -13,8 +13,8 @@ use highwater::api::simulated::Handles;
 use highwater::api::world::{LocalShards, Peer, TimerJob, Wire, World};
 use highwater::error::Failure;
 use highwater::metadata::image::Image;
+use highwater::metadata::request::{Reply, Request};
 use highwater::metadata::topic_config::TopicDefaults;
-use highwater::runtime::Command;
 use highwater_shards::ids::{ConnId, NodeId, PartitionId, ShardId};
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::outside::Answers;
@@ -116,7 +116,7 @@ impl Process {
         node: usize,
         mut events: mpsc::UnboundedReceiver<NodeEvent>,
         images: watch::Sender<Arc<Image>>,
-        mut commands: mpsc::Receiver<Command>,
+        mut commands: mpsc::Receiver<(Request, oneshot::Sender<Reply>)>,
     ) {
         loop {
             tokio::select! {
@@ -129,7 +129,7 @@ impl Process {
                     }
                     Some(NodeEvent::Stopped) | None => break,
                 },
-                Some(Command::Request { request, reply }) = commands.recv() => {
+                Some((request, reply)) = commands.recv() => {
                     if self.stopped_at.get().is_none() {
                         self.env.send_request(node, request, reply);
                     }
