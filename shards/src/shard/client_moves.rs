@@ -53,7 +53,7 @@ impl<F: Front> Shard<F> {
         };
         let ClientConnection { peer, waiting: frames, affinity, .. } = self.clients.by_id.remove(&conn)?;
         let (shard, mut acts) = (self.config.shard, Vec::new());
-        let mut cx = Cx { now: self.replicas.core.now, shard, conn, view, acts: &mut acts };
+        let mut cx = Cx { now: self.replicas.now, shard, conn, view, acts: &mut acts };
         let session = self.front.pack(&mut cx, session);
         self.run_acts(conn, acts);
         let from = (!is_return).then_some(shard);
@@ -74,8 +74,7 @@ impl<F: Front> Shard<F> {
             });
         };
         let (mut client, mut acts) = (ClientConnection::new(peer, false), Vec::new());
-        let mut cx =
-            Cx { now: self.replicas.core.now, shard: self.config.shard, conn, view, acts: &mut acts };
+        let mut cx = Cx { now: self.replicas.now, shard: self.config.shard, conn, view, acts: &mut acts };
         (client.session, client.waiting) = (Some(self.front.unpack(&mut cx, session)), frames);
         client.affinity.moves = moves;
         match from {
@@ -83,7 +82,7 @@ impl<F: Front> Shard<F> {
                 (client.affinity.preferred_shard, client.affinity.stage) =
                     (from, ClientMoveStage::Draining(true))
             }
-            Some(_) => self.replicas.core.stats.connections_moved += 1,
+            Some(_) => self.replicas.stats.connections_moved += 1,
             None => {}
         }
         self.clients.by_id.insert(conn, client);

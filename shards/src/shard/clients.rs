@@ -131,7 +131,7 @@ impl<F: Front> Shard<F> {
             ClientInput::Opened { conn, peer } => self.on_opened(conn, peer),
             ClientInput::Frame { conn, frame } => self.on_frame(conn, frame),
             ClientInput::Sent { conn, bytes } => {
-                self.replicas.core.stats.bytes_sent += bytes as u64;
+                self.replicas.stats.bytes_sent += bytes as u64;
                 if let Some(client) = self.clients.by_id.get_mut(&conn) {
                     assert!(bytes <= client.unsent_bytes, "no more can have been sent than was given");
                     client.unsent_bytes -= bytes;
@@ -155,7 +155,7 @@ impl<F: Front> Shard<F> {
     }
 
     fn on_opened(&mut self, conn: ConnId, peer: SocketAddr) {
-        self.replicas.core.stats.connections_opened += u64::from(conn != ConnId::INSIDE);
+        self.replicas.stats.connections_opened += u64::from(conn != ConnId::INSIDE);
         let old =
             self.clients.by_id.insert(conn, ClientConnection::new(peer, self.stop != ShardStopStage::No));
         assert!(old.is_none(), "a connection id is never used twice");
@@ -164,7 +164,7 @@ impl<F: Front> Shard<F> {
         } else if self.clients.is_ready {
             self.open_session(conn);
         } else {
-            self.clients.early.push_back((self.replicas.core.now + READY_TIMEOUT, conn));
+            self.clients.early.push_back((self.replicas.now + READY_TIMEOUT, conn));
             self.arm_ready_timeout();
         }
     }
@@ -178,7 +178,7 @@ impl<F: Front> Shard<F> {
     /// Disconnects clients that timed out waiting for the node to be ready.
     pub(super) fn expire_early_clients(&mut self) {
         while let Some(&(until, conn)) = self.clients.early.front()
-            && until <= self.replicas.core.now
+            && until <= self.replicas.now
         {
             self.clients.early.pop_front();
             self.close(conn, CloseReason::Idle);
@@ -190,8 +190,7 @@ impl<F: Front> Shard<F> {
         let (Some(client), Some(view)) = (self.clients.by_id.get_mut(&conn), &self.view) else { return };
         if client.session.is_none() && !client.closing {
             let mut acts = std::mem::take(&mut self.clients.acts);
-            let mut cx =
-                Cx { now: self.replicas.core.now, shard: self.config.shard, conn, view, acts: &mut acts };
+            let mut cx = Cx { now: self.replicas.now, shard: self.config.shard, conn, view, acts: &mut acts };
             client.session = Some(self.front.open(&mut cx, client.peer));
             let certificate = client.certificate.take();
             self.run_acts(conn, acts);
@@ -211,12 +210,11 @@ impl<F: Front> Shard<F> {
     fn on_frame(&mut self, conn: ConnId, frame: Bytes) {
         if conn == ConnId::INSIDE {
             self.notify_host(HostInput::Wake);
-            self.front.on_knock(&mut |conn| {
-                self.replicas.core.answers.push_back((conn, Token(0), Answer::Readable))
-            });
+            self.front
+                .on_knock(&mut |conn| self.replicas.answers.push_back((conn, Token(0), Answer::Readable)));
         } else {
-            self.replicas.core.stats.frames += 1;
-            self.replicas.core.stats.bytes_received += frame.len() as u64 + 4;
+            self.replicas.stats.frames += 1;
+            self.replicas.stats.bytes_received += frame.len() as u64 + 4;
         }
         let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
         if client.closing {
@@ -301,7 +299,7 @@ impl<F: Front> Shard<F> {
     /// Passes the queued results of partition operations to the sessions that submitted them. A session may react by
     /// submitting more operations, but only a bounded number, so the loop terminates.
     pub(super) fn deliver(&mut self) {
-        while let Some((conn, token, answer)) = self.replicas.core.answers.pop_front() {
+        while let Some((conn, token, answer)) = self.replicas.answers.pop_front() {
             if conn == CONTROL {
                 let answer = ToControl::Answer { number: token.0, answer };
                 self.outputs.push_back(Output::Control(answer));
@@ -312,7 +310,7 @@ impl<F: Front> Shard<F> {
                 continue;
             }
             if let Some(conn) = relayed(conn) {
-                self.replicas.core.answer(ReplyTo { shard: ShardId::OUTSIDE, conn, token }, answer);
+                self.replicas.answer(ReplyTo { shard: ShardId::OUTSIDE, conn, token }, answer);
                 continue;
             }
             self.with_session(conn, |front, cx, session| front.on_answer(cx, session, token, answer));
@@ -344,8 +342,7 @@ impl<F: Front> Shard<F> {
         let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
         let (Some(session), Some(view)) = (&mut client.session, &self.view) else { return };
         let mut acts = std::mem::take(&mut self.clients.acts);
-        let mut cx =
-            Cx { now: self.replicas.core.now, shard: self.config.shard, conn, view, acts: &mut acts };
+        let mut cx = Cx { now: self.replicas.now, shard: self.config.shard, conn, view, acts: &mut acts };
         call(&mut self.front, &mut cx, session);
         self.run_acts(conn, acts);
     }
@@ -360,7 +357,7 @@ impl<F: Front> Shard<F> {
                 Act::Send { parts } => self.send(conn, parts),
                 Act::SetTimer { token, at } => self.timers.set(ShardTimer::Session(conn, token), at),
                 Act::CancelTimer { token } => self.timers.cancel(ShardTimer::Session(conn, token)),
-                Act::Answer { to, answer } => self.replicas.core.answer(to, answer),
+                Act::Answer { to, answer } => self.replicas.answer(to, answer),
                 Act::Close { reason } => self.close(conn, reason),
                 Act::LimitFrames { bytes_max } => {
                     self.outputs.push_back(Output::LimitFrames { conn, bytes_max })
@@ -421,7 +418,7 @@ impl<F: Front> Shard<F> {
         // `Op::Unwatch` is not answered, so it does not count as an operation that waits for an answer.
         if !matches!(op, Op::Unwatch) {
             if self.remote_ops >= self.config.remote_ops_max {
-                self.replicas.core.answers.push_back((
+                self.replicas.answers.push_back((
                     conn,
                     token,
                     Answer::refusal(&op, PartitionError::Overloaded),
@@ -430,9 +427,10 @@ impl<F: Front> Shard<F> {
             }
             self.remote_ops += 1;
             let bytes = if let Op::Append { records, .. } = &op { records.len() } else { 0 };
-            self.replicas.core.usage.charge(self.replicas.core.now, None, bytes);
+            let now = self.replicas.now;
+            self.replicas.usage.charge(now, None, bytes);
         }
-        self.replicas.core.stats.mail_sent += 1;
+        self.replicas.stats.mail_sent += 1;
         self.outputs.push_back(Output::Mail { to: shard, mail: ShardMail::Op { reply_to, partition, op } });
     }
 }

@@ -83,14 +83,14 @@ impl<F: Front> Shard<F> {
     }
 
     pub(super) fn mail(&mut self, to: ShardId, mail: ShardMail) {
-        self.replicas.core.stats.mail_sent += 1;
+        self.replicas.stats.mail_sent += 1;
         self.outputs.push_back(Output::Mail { to, mail });
     }
 
     pub(super) fn on_handoff_command(&mut self, handoff: Handoff, order: HandoffCommand) {
         let is_current = self.handoffs.leaving.as_ref().is_some_and(|leaving| leaving.handoff == handoff);
         let refusal = match order {
-            HandoffCommand::Expect => match self.replicas.core.storage.expect(handoff.partition) {
+            HandoffCommand::Expect => match self.replicas.storage.expect(handoff.partition) {
                 Ok(since) => return self.report(HandoffReport::Expecting(handoff.number, since)),
                 Err(why) => why,
             },
@@ -106,16 +106,16 @@ impl<F: Front> Shard<F> {
     }
 
     fn obstacle(&self, slot: Slot) -> Option<&'static str> {
-        self.replication.obstacle(&self.replicas, slot).or_else(|| self.replicas.core.storage.obstacle(slot))
+        self.replication.obstacle(&self.replicas, slot).or_else(|| self.replicas.storage.obstacle(slot))
     }
 
     fn begin_leaving(&mut self, handoff: Handoff, since: Position) -> Result<(), &'static str> {
         assert!(self.handoffs.leaving.is_none(), "the control core leads one handoff at a time");
-        let slot = self.replicas.core.slot(handoff.partition).ok_or("its core does not have it yet")?;
-        let is_busy = self.replicas.core.storage.has_stale_syncs();
+        let slot = self.replicas.slot(handoff.partition).ok_or("its core does not have it yet")?;
+        let is_busy = self.replicas.storage.has_stale_syncs();
         self.obstacle(slot).or(is_busy.then_some("its core is busy")).map_or(Ok(()), Err)?;
-        self.replicas.core.storage.begin_leaving(slot);
-        self.timers.set(ShardTimer::Handoff, self.replicas.core.now + WARM_TIMEOUT);
+        self.replicas.storage.begin_leaving(slot);
+        self.timers.set(ShardTimer::Handoff, self.replicas.now + WARM_TIMEOUT);
         let (stage, held, role) =
             (OutgoingHandoffStage::Warming, Default::default(), ReplicationRole::default());
         self.handoffs.leaving = Some(OutgoingHandoff { handoff, slot, since, stage, held, role });
@@ -124,7 +124,7 @@ impl<F: Front> Shard<F> {
 
     /// Takes the steps that are possible once the storage has nothing more to do. Returns whether there was one.
     pub(super) fn step_handoffs(&mut self) -> bool {
-        while let Some((partition, since)) = self.replicas.core.storage.poll_stored() {
+        while let Some((partition, since)) = self.replicas.storage.poll_stored() {
             self.report(HandoffReport::Stored(partition, since));
         }
         if let Some(number) = self.handoffs.rerouted.take_if(|_| !self.hosting.is_handing_over()) {
@@ -141,7 +141,7 @@ impl<F: Front> Shard<F> {
             self.give_up_leaving(why);
             return true;
         }
-        let (now, is_ready) = (self.replicas.core.now, self.replicas.core.storage.is_ready_to_leave());
+        let (now, is_ready) = (self.replicas.now, self.replicas.storage.is_ready_to_leave());
         let leaving = self.handoffs.leaving.as_mut().expect("it was just seen");
         match stage {
             OutgoingHandoffStage::Warming if is_ready => {
@@ -152,15 +152,12 @@ impl<F: Front> Shard<F> {
             OutgoingHandoffStage::Draining if self.replicas.is_drained(slot) => {
                 marks::reach(RareBranch::HandoffFrozen);
                 leaving.stage = OutgoingHandoffStage::Frozen;
-                self.replicas.core.storage.freeze();
+                self.replicas.storage.freeze();
             }
-            OutgoingHandoffStage::Frozen
-                if is_ready && !self.replicas.core.partitions[slot].awaits_journal() =>
-            {
+            OutgoingHandoffStage::Frozen if is_ready && !self.replicas.partitions[slot].awaits_journal() => {
                 leaving.stage = OutgoingHandoffStage::Sealed;
                 self.timers.cancel(ShardTimer::Handoff);
-                let state =
-                    self.replicas.core.storage.seal(slot, handoff.to, since, &self.replicas.core.partitions);
+                let state = self.replicas.storage.seal(slot, handoff.to, since, &self.replicas.partitions);
                 self.report(HandoffReport::Sealed(handoff.number, state));
             }
             _ => return false,
@@ -181,7 +178,7 @@ impl<F: Front> Shard<F> {
         };
         marks::reach(RareBranch::HandoffGivenUp);
         self.timers.cancel(ShardTimer::Handoff);
-        self.replicas.core.storage.cancel_leaving();
+        self.replicas.storage.cancel_leaving();
         self.replication.thaw(slot, &role);
         held.1.into_iter().for_each(|(to, op)| self.run(to, handoff.partition, op));
     }
@@ -211,8 +208,8 @@ impl<F: Front> Shard<F> {
         let in_transit = Arc::new(ReplicaInTransit { partition, log: (log, since), waiters, role });
         self.mail(handoff.to, ShardMail::Handoff(Mail::Replica(handoff, in_transit)));
         held.1.into_iter().for_each(|(to, op)| self.run(to, handoff.partition, op));
-        let nanos = u64::try_from((self.replicas.core.now - held.0).as_nanos()).unwrap_or(u64::MAX);
-        self.replicas.core.stats.handoff_pauses.iter_mut().for_each(|pauses| pauses.saturating_record(nanos));
+        let nanos = u64::try_from((self.replicas.now - held.0).as_nanos()).unwrap_or(u64::MAX);
+        self.replicas.stats.handoff_pauses.iter_mut().for_each(|pauses| pauses.saturating_record(nanos));
     }
 
     /// Returns the address to which another shard answers a request that has reached this one.
@@ -245,12 +242,12 @@ impl<F: Front> Shard<F> {
             if self.stop == ShardStopStage::No {
                 leaving.held.1.push((to, op));
             } else if is_answered {
-                self.replicas.core.answer(to, Answer::refusal(&op, PartitionError::NotLeader));
+                self.replicas.answer(to, Answer::refusal(&op, PartitionError::NotLeader));
             }
             return None;
         }
         match self.handoffs.routes.get(&partition) {
-            Some(&owner) if owner != self.config.shard && self.replicas.core.slot(partition).is_none() => {
+            Some(&owner) if owner != self.config.shard && self.replicas.slot(partition).is_none() => {
                 let reply_to = self.relay_reply_to(to, is_answered);
                 self.mail(owner, ShardMail::Op { reply_to, partition, op });
                 None
@@ -327,9 +324,7 @@ impl<F: Front> Shard<F> {
             // The next start finds the log in the note of the handoff.
             self.handoffs.routes.remove(&handoff.partition);
             let refusal = Answer::Appended(Err(PartitionError::NotLeader));
-            return waiters
-                .iter()
-                .for_each(|waiter| self.replicas.core.answer(waiter.reply_to, refusal.clone()));
+            return waiters.iter().for_each(|waiter| self.replicas.answer(waiter.reply_to, refusal.clone()));
         }
         marks::reach(RareBranch::HandoffArrived);
         let slot = self.replicas.attach(partition, log, waiters);

@@ -33,11 +33,11 @@ impl<F: Front> Shard<F> {
     pub(super) fn notify_host(&mut self, input: HostInput<F::Reply>) {
         let (Some(host), Some(view)) = (&mut self.hosting.host, &self.view) else {
             if let HostInput::Call(from, ..) = input {
-                self.replicas.core.answer(from, Answer::Called(Err(PartitionError::NotOwned)));
+                self.replicas.answer(from, Answer::Called(Err(PartitionError::NotOwned)));
             }
             return;
         };
-        let now = self.replicas.core.now;
+        let now = self.replicas.now;
         let is_serving = self.clients.is_ready && self.stop == ShardStopStage::No;
         let may_lead = self.hosting.lease_until.is_none_or(|until| until > now);
         host.handle(&HostContext { now, view, is_serving, may_lead }, input, &mut self.hosting.outputs);
@@ -63,7 +63,7 @@ impl<F: Front> Shard<F> {
                 self.timers.set_at_latest(ShardTimer::Guest(guest, token), at)
             }
             HostOutput::CancelTimer(guest, token) => self.timers.cancel(ShardTimer::Guest(guest, token)),
-            HostOutput::Answer(to, answer) => self.replicas.core.answer(to, answer),
+            HostOutput::Answer(to, answer) => self.replicas.answer(to, answer),
             HostOutput::HandOver(to, state) => self.mail(to, ShardMail::Handoff(Mail::Guests(state))),
         }
     }

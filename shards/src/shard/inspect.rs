@@ -26,7 +26,7 @@ impl<F: Front> Shard<F> {
     /// if the shard has no such replica, or has not received its assignments yet.
     pub fn look(&self, partition: PartitionId) -> Option<ReplicaOffsets> {
         self.view.as_ref()?;
-        let partition = &self.replicas.core.partitions[self.replicas.core.slot(partition)?];
+        let partition = &self.replicas.partitions[self.replicas.slot(partition)?];
         let ends = partition.ends();
         Some(ReplicaOffsets {
             leads: partition.leads(),
@@ -44,10 +44,10 @@ impl<F: Front> Shard<F> {
     }
 
     pub(super) fn observation(&mut self, now: Instant) -> Observation {
-        let traces = self.replicas.core.tracer.enable_and_collect(now);
-        let (replicas, stats) = (&self.replicas, &self.replicas.core.stats);
+        let traces = self.replicas.tracer.enable_and_collect(now);
+        let (replicas, stats) = (&self.replicas, &self.replicas.stats);
         let replica = |slot| {
-            let partition = &replicas.core.partitions[slot];
+            let partition = &replicas.partitions[slot];
             let followers =
                 partition.in_sync().into_iter().flat_map(|isr| isr.followers(now, partition.log_end()));
             Replica {
@@ -56,7 +56,7 @@ impl<F: Front> Shard<F> {
                 log_start: partition.first_offset(),
                 high_watermark: partition.high_watermark(),
                 log_end: partition.log_end(),
-                size_bytes: replicas.core.storage.size_bytes(slot),
+                size_bytes: replicas.storage.size_bytes(slot),
                 bytes_written: partition.bytes_written,
                 lags: followers.filter(|lag| lag.records > 0).map(|lag| (lag.node, lag.records)).collect(),
             }
@@ -67,9 +67,9 @@ impl<F: Front> Shard<F> {
             records_appended: stats.records_appended,
             bytes_appended: stats.bytes_appended,
             bytes_read: stats.bytes_read,
-            damaged_batches: replicas.core.storage.stats().damaged_batches,
+            damaged_batches: replicas.storage.stats().damaged_batches,
             repair: self.repair_stats(),
-            replicas: replicas.core.partitions.taken().map(replica).collect(),
+            replicas: replicas.partitions.taken().map(replica).collect(),
             streams: self.replication.observe(now, replicas),
             traces,
             ..Observation::default()
@@ -78,6 +78,6 @@ impl<F: Front> Shard<F> {
 
     /// Returns the leader epoch that covers `offset`, or `None` if the shard has no such replica or epoch.
     pub fn epoch_of(&self, partition: PartitionId, offset: Offset) -> Option<LeaderEpoch> {
-        self.replicas.core.partitions[self.replicas.core.slot(partition)?].epoch_of(offset)
+        self.replicas.partitions[self.replicas.slot(partition)?].epoch_of(offset)
     }
 }

@@ -309,7 +309,7 @@ impl<F: Front> Shard<F> {
     /// before the shard's first input.
     #[must_use]
     pub fn with_producer_expiry(mut self, idle: Duration) -> Self {
-        self.replicas.core.partitions.producer_expiry = idle;
+        self.replicas.partitions.producer_expiry = idle;
         self
     }
 
@@ -341,7 +341,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_repair(mut self, scrub_every: Option<Duration>) -> Self {
-        self.replicas.core.storage.repair(scrub_every);
+        self.replicas.storage.repair(scrub_every);
         self
     }
 
@@ -357,7 +357,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_homes(mut self, homes: Arc<ShardPlacements>) -> Self {
-        self.replicas.core.storage.set_homes(homes);
+        self.replicas.storage.set_homes(homes);
         self
     }
 
@@ -365,7 +365,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_budgets(mut self, budgets: &Budgets) -> Self {
-        self.replicas.core.storage.share(budgets);
+        self.replicas.storage.share(budgets);
         self.replication.share_catch_up_pacer(budgets.catch_up.clone());
         self
     }
@@ -374,7 +374,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_space(mut self, space: &DiskSpace) -> Self {
-        self.replicas.core.storage.set_space(space);
+        self.replicas.storage.set_space(space);
         self
     }
 
@@ -382,7 +382,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_moves(mut self, of_partitions: bool, of_clients: bool) -> Self {
-        (self.replicas.core.usage.is_measured, self.clients.may_move) = (of_partitions, of_clients);
+        (self.replicas.usage.is_measured, self.clients.may_move) = (of_partitions, of_clients);
         self
     }
 
@@ -411,29 +411,24 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_wake_up_checks(mut self) -> Self {
-        self.replicas.core.storage.check_wake_ups();
+        self.replicas.storage.check_wake_ups();
         self
     }
 
     fn set_now(&mut self, now: Instant) {
-        self.replicas.core.now = now;
+        self.replicas.now = now;
         self.replication.set_now(now);
     }
 
     fn set_view(&mut self, view: F::View) {
-        self.front.on_view(self.replicas.core.now, &view);
+        self.front.on_view(self.replicas.now, &view);
         self.replication.set_throttles(self.front.throttles(&view));
         if let Some(idle) = (self.agreed_producer_expiry)(&view) {
-            self.replicas.core.partitions.set_producer_expiry(idle);
+            self.replicas.partitions.set_producer_expiry(idle);
         }
-        self.replicas.core.topics =
-            Some(Box::new(ViewTopics::<F>(view.clone(), self.histories.of, self.copies)));
+        self.replicas.topics = Some(Box::new(ViewTopics::<F>(view.clone(), self.histories.of, self.copies)));
         for partition in self.view.iter().flat_map(|old| (self.histories.changed)(old, &view)) {
-            self.replicas
-                .core
-                .slot(partition)
-                .into_iter()
-                .for_each(|slot| self.replicas.tier.learn_history(&mut self.replicas.core, slot));
+            self.replicas.slot(partition).into_iter().for_each(|slot| self.replicas.learn_history(slot));
         }
         self.view = Some(view);
     }
@@ -477,9 +472,7 @@ impl<F: Front> Shard<F> {
             }
             FromControl::Verified { numbers, verdict } => {
                 for number in numbers {
-                    if let Some((partition, appends)) =
-                        self.replicas.unverified.on_verified(&mut self.replicas.core, number, verdict)
-                    {
+                    if let Some((partition, appends)) = self.replicas.on_verified(number, verdict) {
                         appends.into_iter().for_each(|(to, op)| self.run_here(to, partition, op));
                     }
                 }
@@ -487,9 +480,9 @@ impl<F: Front> Shard<F> {
             FromControl::Lease { until } => {
                 self.front.on_lease(until);
                 self.hosting.lease_until = Some(until);
-                self.replicas.core.on_lease(until);
+                self.replicas.on_lease(until);
             }
-            FromControl::FoundedByMistake(is_so) => self.replicas.core.is_founded_by_mistake = is_so,
+            FromControl::FoundedByMistake(is_so) => self.replicas.is_founded_by_mistake = is_so,
             FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),
             FromControl::Repair(directive) => {
                 self.replication.on_shard_command(&mut self.replicas, directive)
@@ -506,8 +499,8 @@ impl<F: Front> Shard<F> {
                 if !matches!(*order, TierCommand::Border { .. }) =>
             {
                 match *order {
-                    TierCommand::Finish(to, answer) => self.replicas.core.answer(to, answer),
-                    _ => self.replicas.tier.survey(&mut self.replicas.core, reply_to),
+                    TierCommand::Finish(to, answer) => self.replicas.answer(to, answer),
+                    _ => self.replicas.survey(reply_to),
                 }
             }
             ShardMail::Op { reply_to, partition, op } => {
@@ -520,7 +513,7 @@ impl<F: Front> Shard<F> {
                 if !matches!(answer, Answer::Readable) {
                     self.remote_ops -= 1;
                 }
-                self.replicas.core.answers.push_back((conn, token, answer));
+                self.replicas.answers.push_back((conn, token, answer));
             }
         }
     }
@@ -537,19 +530,7 @@ impl<F: Front> Shard<F> {
             return self.notify_host(HostInput::Call(to, partition, request));
         }
         // The control core relies on the order of its appends and reads, so they never queue.
-        if let Some(op) = self.replicas.unverified.verify(&mut self.replicas.core, to, partition, op)
-            && let Some(op) = if to.conn == CONTROL {
-                Some(op)
-            } else {
-                self.replicas.queue.admit(
-                    &mut self.replicas.core,
-                    &mut self.replicas.pacing,
-                    to,
-                    partition,
-                    op,
-                )
-            }
-        {
+        if let Some(op) = self.replicas.admit(to, partition, op, to.conn != CONTROL) {
             self.run_now(to, partition, op);
         }
     }
@@ -586,7 +567,7 @@ impl<F: Front> Shard<F> {
             self.replicas.release_held();
             self.replication.release_acks();
         }
-        let load = self.replicas.core.usage.report(now);
+        let load = self.replicas.usage.report(now);
         self.outputs.extend(load.map(|load| Output::Control(ToControl::Handoff(HandoffReport::Load(load)))));
     }
 
@@ -594,7 +575,7 @@ impl<F: Front> Shard<F> {
     /// did any work.
     fn drain_storage(&mut self) -> bool {
         let mut is_any = false;
-        while let Some(event) = self.replicas.core.storage.poll_event() {
+        while let Some(event) = self.replicas.storage.poll_event() {
             is_any = true;
             let replicas = &mut self.replicas;
             match event {
@@ -603,7 +584,7 @@ impl<F: Front> Shard<F> {
                     replicas.replay(slot, &header, base, is_noted);
                 }
                 StorageEvent::ReplayedTransactional { slot, entry } => {
-                    if let Some(partition) = replicas.core.partitions.get_mut(slot) {
+                    if let Some(partition) = replicas.partitions.get_mut(slot) {
                         partition.record_transactional(entry, Offset::ZERO);
                     }
                 }
@@ -616,7 +597,7 @@ impl<F: Front> Shard<F> {
                 StorageEvent::Recovered(report) => {
                     log_recovery(&self.config, &report);
                     replicas.on_recovered();
-                    let partitions = replicas.core.partitions.ids();
+                    let partitions = replicas.partitions.ids();
                     self.outputs.push_back(Output::Control(ToControl::Recovered { partitions }));
                 }
                 StorageEvent::Flushed { upto } => {
@@ -630,21 +611,14 @@ impl<F: Front> Shard<F> {
                     self.replication.release_acks();
                 }
                 StorageEvent::Room => tracing::info!(shard = %self.config.shard, "disk no longer full"),
-                StorageEvent::Started { slot, start } => replicas.core.on_started(slot, start),
+                StorageEvent::Started { slot, start } => replicas.on_started(slot, start),
                 StorageEvent::Read { ticket, result } => {
-                    if let Some((read, result)) =
-                        replicas.reads.on_read(&mut replicas.core, &replicas.tier, ticket, result)
-                    {
+                    if let Some((read, result)) = replicas.on_read(ticket, result) {
                         self.replication.on_stream_read(replicas, read, result);
                     }
                 }
                 StorageEvent::FoundBatch { ticket, result } => {
-                    replicas.reads.on_read(
-                        &mut replicas.core,
-                        &replicas.tier,
-                        ticket,
-                        result.map(|batch| batch.into_iter().collect()),
-                    );
+                    replicas.on_read(ticket, result.map(|batch| batch.into_iter().collect()));
                 }
                 StorageEvent::Repair(slot, event) => self.replication.on_repair_event(replicas, slot, event),
                 StorageEvent::Stopped => self.on_storage_stopped(),
@@ -655,13 +629,11 @@ impl<F: Front> Shard<F> {
             is_any = true;
             self.replication.on_repair_read(&mut self.replicas, slot, why, result);
         }
-        while let Some((partition, appends)) = self.replicas.paused.next_resumed(&mut self.replicas.core) {
+        while let Some((partition, appends)) = self.replicas.next_resumed() {
             is_any = true;
             appends.into_iter().for_each(|(to, op)| self.run_now(to, partition, op));
         }
-        while let Some((to, partition, op)) =
-            self.replicas.queue.next_admitted(&mut self.replicas.core, &self.replicas.pacing)
-        {
+        while let Some((to, partition, op)) = self.replicas.next_admitted() {
             is_any = true;
             self.run_now(to, partition, op);
         }
@@ -675,12 +647,13 @@ impl<F: Front> Shard<F> {
             return;
         }
         self.stop = ShardStopStage::Flushing;
-        self.replicas.core.is_stopping = true;
-        self.timers.set(ShardTimer::Stop, self.replicas.core.now + deadline);
+        self.replicas.is_stopping = true;
+        let now = self.replicas.now;
+        self.timers.set(ShardTimer::Stop, now + deadline);
         self.pause_all_clients();
         self.stop_handoffs();
         self.replication.stop_following();
-        self.replicas.core.storage.stop(self.replicas.core.now);
+        self.replicas.storage.stop(now);
     }
 
     fn on_storage_stopped(&mut self) {
@@ -736,7 +709,7 @@ impl<F: Front> Machine for Shard<F> {
     }
 
     fn on_read_checked(&mut self, op: OpNo, len: usize) {
-        self.replicas.core.storage.on_read_checked(op, len);
+        self.replicas.storage.on_read_checked(op, len);
     }
 
     fn duplex(&self, listener: u8) -> Option<Duplex> {
@@ -753,11 +726,11 @@ impl<F: Front> Machine for Shard<F> {
     }
 
     fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
-        self.replicas.core.storage.set_wall_clock(now, wall_ms);
+        self.replicas.storage.set_wall_clock(now, wall_ms);
     }
 
     fn handle(&mut self, now: Instant, input: Input<F>) {
-        assert!(now >= self.replicas.core.now, "time does not go back");
+        assert!(now >= self.replicas.now, "time does not go back");
         self.set_now(now);
         match input {
             Input::Timeout => self.on_timeout(now),
@@ -779,7 +752,7 @@ impl<F: Front> Machine for Shard<F> {
             if let Some(output) = self.outputs.pop_front() {
                 return Some(output);
             }
-            if let Some((to, mail)) = self.replicas.core.mail.pop_front() {
+            if let Some((to, mail)) = self.replicas.mail.pop_front() {
                 return Some(Output::Mail { to, mail });
             }
             // Peers come before the disk, so that records travel to followers while the journal is written.
@@ -797,7 +770,7 @@ impl<F: Front> Machine for Shard<F> {
             if let Some(requests) = self.replicas.unverified.take_requests() {
                 self.outputs.push_back(Output::Control(ToControl::Verify(requests)));
             }
-            if !is_any && self.outputs.is_empty() && self.replicas.core.mail.is_empty() {
+            if !is_any && self.outputs.is_empty() && self.replicas.mail.is_empty() {
                 return None;
             }
         }

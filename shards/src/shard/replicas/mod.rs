@@ -5,6 +5,7 @@
 //!
 //! Each job is a type with private state. It borrows the core (`core.rs`), and takes the jobs that it needs as arguments.
 //! No job sees [`Replicas`], which passes them the operations (`operations.rs`), and the flushes and timers (this file).
+//! Other modules take only the core, unless they call a job (`delegates.rs`).
 
 mod acknowledgements;
 mod append_queue;
@@ -15,6 +16,7 @@ mod copies;
 mod core;
 mod damage;
 mod deferred;
+mod delegates;
 mod deletions;
 mod fairness;
 mod floor;
@@ -34,11 +36,14 @@ mod tier;
 mod tracer;
 mod transactions;
 
+use std::ops::{Deref, DerefMut};
+
 use self::acknowledgements::Acknowledgements;
 use self::append_queue::AppendQueue;
 use self::appends::DecompressionBudget;
 pub use self::appends::{AppendRules, urgency};
-use self::core::{ReplicaCore, ReplicasTimer};
+pub use self::core::ReplicaCore;
+use self::core::ReplicasTimer;
 use self::deferred::DeferredOps;
 use self::deletions::Deletions;
 pub use self::fairness::Fairness;
@@ -62,20 +67,36 @@ use crate::time::{Instant, earliest};
 
 /// A shard's partition replicas, with their logs and pending requests.
 pub struct Replicas {
-    pub core: ReplicaCore,
+    core: ReplicaCore,
     pub unverified: UnverifiedAppends,
-    pub queue: AppendQueue,
+    queue: AppendQueue,
     pub paused: PausedAppends,
     pub pacing: Pacing,
     pub full_followers: FullFollowers,
     pub producer_budget: ProducerBudget,
     pub reads: ReplicaReads,
-    pub deletions: Deletions,
-    pub tier: TieredReplicas,
+    deletions: Deletions,
+    tier: TieredReplicas,
     pub flushes: JournalFlushes,
     decompression: DecompressionBudget,
     acknowledgements: Acknowledgements,
     deferred: DeferredOps,
+}
+
+impl Deref for Replicas {
+    type Target = ReplicaCore;
+
+    #[inline]
+    fn deref(&self) -> &ReplicaCore {
+        &self.core
+    }
+}
+
+impl DerefMut for Replicas {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut ReplicaCore {
+        &mut self.core
+    }
 }
 
 impl Replicas {
@@ -97,16 +118,6 @@ impl Replicas {
             acknowledgements: Acknowledgements::default(),
             deferred: DeferredOps::default(),
         }
-    }
-
-    /// See [`Acknowledgements::answer_committed`].
-    pub fn answer_committed(&mut self, slot: Slot) {
-        self.acknowledgements.answer_committed(&mut self.core, &self.pacing, slot);
-    }
-
-    /// See [`Acknowledgements::release_held`].
-    pub fn release_held(&mut self) {
-        self.acknowledgements.release_held(&mut self.core);
     }
 
     /// Removes a partition that is no longer assigned to this node, and deletes its records.

@@ -19,6 +19,8 @@ use crate::mail::{Answer, Locate, Located, PartitionError, ReadEnds, ReadError, 
 use crate::partition::Partition;
 use crate::stream::{Handle, RangeRequest};
 
+pub(super) type ReadResult = Result<Vec<Bytes>, ReadFault>;
+
 /// A pending disk read that fetches records from a segment for a follower.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamRead {
@@ -39,7 +41,7 @@ pub enum RepairRead {
     Derive(Offset, Lsn),
 }
 
-type FinishedRepairRead = (Slot, RepairRead, Result<Vec<Bytes>, ReadFault>);
+type FinishedRepairRead = (Slot, RepairRead, ReadResult);
 
 /// The fields of [`crate::mail::Op::Read`], with sizes as `usize`.
 #[derive(Clone, Copy, Debug)]
@@ -248,8 +250,8 @@ impl ReplicaReads {
         core: &mut ReplicaCore,
         tier: &TieredReplicas,
         ticket: u64,
-        result: Result<Vec<Bytes>, ReadFault>,
-    ) -> Option<(StreamRead, Result<Vec<Bytes>, ReadFault>)> {
+        result: ReadResult,
+    ) -> Option<(StreamRead, ReadResult)> {
         let pending = self.pending.remove(&ticket).expect("the log answers each ticket once");
         let PendingDiskRead { slot, continuation } = pending;
         match (result.and_then(|batches| trim_foreign_batches(core, slot, batches)), continuation) {
@@ -460,11 +462,7 @@ fn read_history(core: &mut ReplicaCore, tier: &TieredReplicas, to: ReplyTo, slot
 }
 
 /// Returns the batches from the disk up to the first one of another history, or a fault if none is left (rule R62).
-fn trim_foreign_batches(
-    core: &mut ReplicaCore,
-    slot: Slot,
-    mut batches: Vec<Bytes>,
-) -> Result<Vec<Bytes>, ReadFault> {
+fn trim_foreign_batches(core: &mut ReplicaCore, slot: Slot, mut batches: Vec<Bytes>) -> ReadResult {
     let Some(history) = core.partitions.get(slot).and_then(Partition::history) else {
         return Ok(batches);
     };

@@ -7,7 +7,7 @@ use crate::ids::{LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::partition::Partition;
 use crate::partition::follower::BatchMismatch;
-use crate::shard::replicas::{Replicas, urgency};
+use crate::shard::replicas::{ReplicaCore, Replicas, urgency};
 
 /// The reason why a batch from a leader is refused.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -36,29 +36,29 @@ pub(super) fn append_batch(
     if header.len > COPIED_BYTES_MAX {
         return Err(BatchError::TooLarge { len: header.len, limit: COPIED_BYTES_MAX }.into());
     }
-    let partition = &replicas.core.partitions[slot];
+    let partition = &replicas.partitions[slot];
     let (base, batch_epoch) = fits(partition, &header)?;
     if base < partition.log_end() && !cut(core, replicas, slot, base) {
         return Ok(None);
     }
-    let partition = &mut replicas.core.partitions[slot];
+    let ReplicaCore { partitions, storage, .. } = &mut **replicas;
+    let partition = &mut partitions[slot];
     let urgency = urgency(partition.durability());
     if partition.compares {
-        replicas.core.storage.mark_committed(core.now, slot, partition.high_watermark(), len);
+        storage.mark_committed(core.now, slot, partition.high_watermark(), len);
     }
-    let Ok(marker) = replicas.core.storage.append(core.now, slot, base, batch_epoch, &header, batch, urgency)
-    else {
+    let Ok(marker) = storage.append(core.now, slot, base, batch_epoch, &header, batch, urgency) else {
         return Ok(None);
     };
     partition.replicated(core.now, &header, base, batch_epoch);
     let end = partition.log_end();
     if header.producer.is_some() {
-        replicas.core.arm_producers(slot);
-        replicas.core.note_transactional(slot, &header, base, batch);
-        replicas.producer_budget.count(&mut replicas.core, slot);
+        replicas.arm_producers(slot);
+        replicas.note_transactional(slot, &header, base, batch);
+        replicas.count_producers(slot);
     }
-    replicas.core.partitions.note_flushing(marker, slot, end);
-    replicas.pacing.on_replicated(&mut replicas.core, slot, len);
+    replicas.partitions.note_flushing(marker, slot, end);
+    replicas.pace_replicated(slot, len);
     core.counters.bytes_in += len as u64;
     Ok(Some(len))
 }

@@ -24,7 +24,7 @@ use crate::partition::election::{self, CandidateWait, ElectionReplica, ElectionV
 use crate::partition::trust::{ReplicaTrust, TrustTransition};
 use crate::quorum::Quorum;
 use crate::repair::{ElectionParams, Handover, HandoverReason, Veto};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::{Handle, RangeResponse, Refusal, ReplicaLogInfo, Subscribe};
 use crate::time::Instant;
 
@@ -184,12 +184,12 @@ impl Candidacies {
     pub fn update(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         assignment: &Assignment,
         awaits_history: bool,
     ) -> bool {
-        let partition = &replicas.core.partitions[slot];
+        let partition = &replicas.partitions[slot];
         let (node, leads) = (partition.node(), partition.leads() == Some(assignment.leader_epoch));
         let is_elected = assignment.leader == Some(node);
         // The first leader has all that is committed, and so has one whose epoch rises under it.
@@ -210,7 +210,7 @@ impl Candidacies {
         if assignment.isr.contains(&node)
             && (!is_elected || assignment.isr.len() > 1 || assignment.leader_epoch.0 == 0)
         {
-            replicas.core.change_trust(slot, TrustTransition::InSync);
+            replicas.change_trust(slot, TrustTransition::InSync);
         }
         let before = self.leads.get(&slot).map(|before| before.leader_epoch);
         if !is_elected || before != Some(assignment.leader_epoch) {
@@ -219,7 +219,7 @@ impl Candidacies {
         if !is_elected || !core.peers.compare_logs() {
             return false;
         }
-        let (own, partition) = (replicas.core.log_info(slot), &replicas.core.partitions[slot]);
+        let (own, partition) = (replicas.log_info(slot), &replicas.partitions[slot]);
         // A lead is passed on by a command that all nodes must know.
         let can_compare = partition.compares && core.peers.all_support_handover();
         let is_doubted = !leads && (own.is_suspect || (can_compare && !own.is_proven));
@@ -256,14 +256,9 @@ impl Candidacies {
     }
 
     /// Forgets that the replica was elected.
-    pub fn end(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) {
+    pub fn end(&mut self, core: &mut ReplicationCore, replicas: &mut ReplicaCore, slot: Slot) {
         self.leads.remove(&slot);
-        replicas
-            .core
-            .partitions
-            .get_mut(slot)
-            .into_iter()
-            .for_each(|p| p.repairability.is_unrepairable = false);
+        replicas.partitions.get_mut(slot).into_iter().for_each(|p| p.repairability.is_unrepairable = false);
         core.timers.cancel(ReplicationTimer::Candidate(slot));
         for answer in self.all.remove(&slot).into_iter().flat_map(|candidate| candidate.answers) {
             core.refuse(answer.conn, answer.asked.handle, Refusal::NotLeader);
@@ -291,16 +286,14 @@ impl Candidacies {
     pub fn step_back(
         &mut self,
         core: &ReplicationCore,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         answer: &HeldSubscription,
     ) -> Option<Assignment> {
         let is_better = answer.log_info.is_some_and(|other| {
-            other.log_start < other.log_end
-                && election::lacks_committed(&replicas.core.log_info(slot), &other)
+            other.log_start < other.log_end && election::lacks_committed(&replicas.log_info(slot), &other)
         });
-        let has_added =
-            replicas.core.partitions[slot].epoch_start() < Some(replicas.core.partitions[slot].log_end());
+        let has_added = replicas.partitions[slot].epoch_start() < Some(replicas.partitions[slot].log_end());
         if !is_better || has_added || !core.peers.may_be_successor(answer.node) {
             return None;
         }
@@ -313,7 +306,7 @@ impl Candidacies {
     pub fn hold(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         answer: HeldSubscription,
     ) {
@@ -349,7 +342,7 @@ impl Candidacies {
     pub fn on_tail_diverges(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         source: (ConnId, Handle),
         known: EpochEnd,
     ) -> Option<Slot> {
@@ -370,11 +363,11 @@ impl Candidacies {
         self.all.get(&slot).is_some_and(|candidate| has_no_source || candidate.overdue_at <= now)
     }
 
-    fn voters(&self, core: &ReplicationCore, replicas: &Replicas, slot: Slot) -> Vec<ElectionReplica> {
+    fn voters(&self, core: &ReplicationCore, replicas: &ReplicaCore, slot: Slot) -> Vec<ElectionReplica> {
         let (assignment, candidate) = (&self.leads[&slot], &self.all[&slot]);
-        let node = replicas.core.partitions[slot].node();
-        let elr = replicas.core.partitions[slot].quorum.as_ref().map_or(&candidate.elr, |quorum| &quorum.elr);
-        let log_info = Some(replicas.core.log_info(slot));
+        let node = replicas.partitions[slot].node();
+        let elr = replicas.partitions[slot].quorum.as_ref().map_or(&candidate.elr, |quorum| &quorum.elr);
+        let log_info = Some(replicas.log_info(slot));
         let own = ElectionReplica { node, is_eligible: true, is_running: true, may_lead: true, log_info };
         let others = self.others(slot).map(|node| ElectionReplica {
             node,
@@ -392,12 +385,12 @@ impl Candidacies {
 
     fn verdict(
         &self,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         voters: &[ElectionReplica],
         candidate_wait: CandidateWait,
     ) -> ElectionVerdict {
-        let Some(quorum) = &replicas.core.partitions[slot].quorum else {
+        let Some(quorum) = &replicas.partitions[slot].quorum else {
             return election::decide(voters, candidate_wait);
         };
         let needed = quorum.answers_needed(self.leads[&slot].isr.len());
@@ -410,8 +403,8 @@ impl Candidacies {
     }
 
     /// Weighs a candidate's answers. If it has heard enough of a better log, it copies that or passes the lead on.
-    pub fn decide(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) -> Decision {
-        let Some(candidate) = self.all.get_mut(&slot).filter(|_| !replicas.core.is_stopping) else {
+    pub fn decide(&mut self, core: &mut ReplicationCore, replicas: &mut ReplicaCore, slot: Slot) -> Decision {
+        let Some(candidate) = self.all.get_mut(&slot).filter(|_| !replicas.is_stopping) else {
             return Decision::Pending;
         };
         // A node whose stream has ended may have restarted with another log.
@@ -437,9 +430,7 @@ impl Candidacies {
             {
                 return Decision::Pending;
             }
-            if let Some(answer) =
-                pending_veto.successor(&core.peers, &replicas.core.partitions[slot], answers)
-            {
+            if let Some(answer) = pending_veto.successor(&core.peers, &replicas.partitions[slot], answers) {
                 marks::reach(RareBranch::VetoUpheld);
                 self.pass_lead(core, replicas, slot, answer, HandoverReason::VetoUpheld);
                 return Decision::Pending;
@@ -452,10 +443,7 @@ impl Candidacies {
             }
         }
         let verdict = self.verdict(replicas, slot, &voters, candidate_wait);
-        tracing::debug!(
-            "{}: {verdict:?} of {voters:?}",
-            replicas.core.named(replicas.core.partitions[slot].id)
-        );
+        tracing::debug!("{}: {verdict:?} of {voters:?}", replicas.named(replicas.partitions[slot].id));
         let candidate = self.all.get_mut(&slot).expect("it was just found");
         candidate.is_best = verdict == ElectionVerdict::Best(voters[0].node);
         match verdict {
@@ -466,13 +454,13 @@ impl Candidacies {
                 let answer =
                     *candidate.answers.iter().find(|answer| answer.node == node).expect("it has answered");
                 let copies =
-                    replicas.core.partitions[slot].quorum.is_some() && candidate_wait != CandidateWait::Ended;
+                    replicas.partitions[slot].quorum.is_some() && candidate_wait != CandidateWait::Ended;
                 if copies && candidate.tail.ask(core, replicas, slot, &mut candidate.answers, answer) {
                     return Decision::Pending;
                 }
                 // Otherwise a successor that is suspect too would wait for the operator again.
                 if candidate_wait == CandidateWait::Ended {
-                    replicas.core.change_trust(slot, TrustTransition::LossAcceptedOnHandover);
+                    replicas.change_trust(slot, TrustTransition::LossAcceptedOnHandover);
                 }
                 marks::reach(RareBranch::CandidatePassesLead);
                 self.pass_lead(core, replicas, slot, answer, HandoverReason::Successor);
@@ -484,7 +472,7 @@ impl Candidacies {
     fn pass_lead(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         to: HeldSubscription,
         reason: HandoverReason,
@@ -494,7 +482,7 @@ impl Candidacies {
         let handover = Handover { reason, ..request };
         let before = self.all.get_mut(&slot).expect("it stands").handover.replace(handover);
         assert!(before.is_none(), "a candidate names one successor in a partition epoch");
-        let (name, end) = (replicas.core.named(partition), replicas.core.partitions[slot].log_end());
+        let (name, end) = (replicas.named(partition), replicas.partitions[slot].log_end());
         core.log_event(LogLineKind::Compared, format_args!(
             "{name}: passing the lead to node {}, whose log ends at {} and is better than this one, which ends at {end}",
             to.node, to.asked.offset
@@ -506,29 +494,29 @@ impl Candidacies {
     pub fn win(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         voters: &[ElectionReplica],
     ) -> Victory {
-        assert_eq!(voters[0].node, replicas.core.partitions[slot].node(), "the candidate is the first voter");
+        assert_eq!(voters[0].node, replicas.partitions[slot].node(), "the candidate is the first voter");
         assert!(!self.is_handing_over(slot), "a candidate does not lead while its handover may be granted");
         // This log may have lost a deletion that was acknowledged.
         let deleted =
             voters.iter().filter_map(|voter| Some(voter.log_info?.log_start)).fold(Offset::ZERO, Offset::max);
-        let partition = &replicas.core.partitions[slot];
+        let partition = &replicas.partitions[slot];
         let start = deleted.min(partition.log_end());
-        if start > partition.log_start() && !replicas.core.adopt_peer_log_start(slot, start) {
-            tracing::warn!(partition = %replicas.core.partitions[slot].id, "the journal has no room to repeat a deletion");
+        if start > partition.log_start() && !replicas.adopt_peer_log_start(slot, start) {
+            tracing::warn!(partition = %replicas.partitions[slot].id, "the journal has no room to repeat a deletion");
         }
         // The checkpoint that said which tombstones the log lacks may be lost.
         let cleaned =
             voters.iter().filter_map(|voter| Some(voter.log_info?.cleaned)).fold(Offset::ZERO, Offset::max);
-        if replicas.core.has_lost_tombstones(slot, cleaned)
-            && !std::mem::replace(&mut replicas.core.partitions[slot].repairability.is_beyond_repair, true)
+        if replicas.has_lost_tombstones(slot, cleaned)
+            && !std::mem::replace(&mut replicas.partitions[slot].repairability.is_beyond_repair, true)
         {
             return Victory::Revoked;
         }
-        let partition = &mut replicas.core.partitions[slot];
+        let partition = &mut replicas.partitions[slot];
         partition.removal.on_removed(cleaned.min(partition.log_end()));
         if partition.derived_end().is_some() {
             return Victory::AwaitsRepair;
@@ -541,13 +529,13 @@ impl Candidacies {
         assert_eq!(assignment.leader, Some(voters[0].node), "only an elected replica stands");
         if voters.len() > 1 && !is_confirmed {
             marks::reach(RareBranch::CandidateLeadsUnconfirmed);
-            let name = replicas.core.named(assignment.partition);
+            let name = replicas.named(assignment.partition);
             core.log_event(LogLineKind::Uncompared, format_args!(
                 "{name}: leading although too few replicas have confirmed this log; what it may lack is lost"
             ));
         }
-        replicas.core.partitions[slot].repairability.is_unrepairable = false;
-        replicas.core.change_trust(
+        replicas.partitions[slot].repairability.is_unrepairable = false;
+        replicas.change_trust(
             slot,
             if candidate.accepts_loss { TrustTransition::WonByOperator } else { TrustTransition::Won },
         );
@@ -560,23 +548,23 @@ impl Candidacies {
         &mut self,
         core: &mut ReplicationCore,
         leading: &Leading,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         hole: Offset,
     ) -> Option<Assignment> {
-        let partition = &replicas.core.partitions[slot];
+        let partition = &replicas.partitions[slot];
         let (node, end) = (partition.node(), partition.log_end());
         let others: Vec<ReplicaLogInfo> = leading.log_infos(slot).map(|(_, log)| log).collect();
         let (assignment, own) = (self.leads.get(&slot)?, core.peers.status(node)?);
         if assignment.config.isr_min < 2
             || others.len() + 1 < assignment.replicas.len()
             || !core.peers.may_be_successor(node)
-            || !election::is_uncommitted(&replicas.core.log_info(slot), hole, &others)
+            || !election::is_uncommitted(&replicas.log_info(slot), hole, &others)
         {
             return None;
         }
         marks::reach(RareBranch::UncommittedHoleTruncated);
-        let name = replicas.core.named(assignment.partition);
+        let name = replicas.named(assignment.partition);
         tracing::warn!(
             "{name}: truncating from {end} to {hole}, where this log is damaged; none of that was committed"
         );
@@ -595,11 +583,11 @@ impl Candidacies {
         &self,
         core: &mut ReplicationCore,
         leading: &Leading,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
     ) {
         let Some(assignment) = self.leads.get(&slot) else { return };
-        if !replicas.core.partitions[slot].is_leader() || !replicas.core.log_info(slot).has_holes {
+        if !replicas.partitions[slot].is_leader() || !replicas.log_info(slot).has_holes {
             return;
         }
         let successor = leading.log_infos(slot).find(|(of, log)| {

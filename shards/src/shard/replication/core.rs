@@ -15,7 +15,7 @@ use crate::log::journal::Marker;
 use crate::repair::{Handover, PeerCapabilities};
 use crate::shard::ReplicationConfig;
 use crate::shard::io::ReplicationOutput;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 use crate::stats::ReplicationStats;
 use crate::stream::{FromLeader, Handle, Refusal};
 use crate::time::{Instant, TimerTable};
@@ -79,9 +79,9 @@ impl ReplicationCore {
 
     /// Has a follower subscribe again whose subscription was replaced by one on the stream `by`. If the follower has
     /// changed shards, the older of the two may have arrived last.
-    pub fn displace(&mut self, replicas: &Replicas, (conn, handle): (ConnId, Handle), by: ConnId) {
+    pub fn displace(&mut self, replicas: &ReplicaCore, (conn, handle): (ConnId, Handle), by: ConnId) {
         if conn != by {
-            self.refuse(conn, handle, Refusal::Moved { shard: replicas.core.shard });
+            self.refuse(conn, handle, Refusal::Moved { shard: replicas.shard });
         }
     }
 

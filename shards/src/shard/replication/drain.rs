@@ -13,7 +13,7 @@ use crate::ids::{LeaderEpoch, Map, NodeId, Offset, PartitionId};
 use crate::log::Slot;
 use crate::mail::Assignment;
 use crate::repair::{Handover, HandoverReason, Succession};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::time::Instant;
 
 /// The longest time that appends wait for the successor.
@@ -88,7 +88,7 @@ impl Drains {
                 return;
             }
             Some(DrainStage::Requested(_)) => {
-                DrainStage::paused(core.now, replicas.core.partitions[slot].log_end())
+                DrainStage::paused(core.now, replicas.partitions[slot].log_end())
             }
             Some(stage) => stage,
             None => {
@@ -117,7 +117,7 @@ impl Drains {
         replicas: &mut Replicas,
     ) {
         if !self.all.is_empty() {
-            for slot in replicas.core.changed.clone() {
+            for slot in replicas.changed.clone() {
                 self.step(core, health, replicas, slot);
             }
         }
@@ -131,7 +131,7 @@ impl Drains {
         slot: Slot,
     ) {
         let Some(drain) = self.all.get_mut(&slot) else { return };
-        replicas.paused.expire(&mut replicas.core, drain.partition);
+        replicas.expire_paused(drain.partition);
         match (drain.stage, drain.succession.to) {
             (DrainStage::Requested(request), _) => self.request(core, slot, request),
             (DrainStage::Approaching { until, .. } | DrainStage::Paused { until, .. }, Some(to))
@@ -154,7 +154,7 @@ impl Drains {
         slot: Slot,
     ) {
         let Some(drain) = self.all.get(&slot) else { return };
-        let (partition, mut stage) = (&replicas.core.partitions[slot], drain.stage);
+        let (partition, mut stage) = (&replicas.partitions[slot], drain.stage);
         let (id, epoch, early_acked_end) = (drain.partition, drain.epoch, partition.early_acked_end);
         if partition.leads() != Some(epoch) {
             return replicas.paused.resume(id);
@@ -182,10 +182,10 @@ impl Drains {
             DrainStage::Due(at) => core.timers.set(timer, at),
             DrainStage::Approaching { .. } => core.timers.set_at_latest(timer, core.now + RETRY),
             DrainStage::Paused { until, .. } => {
-                replicas.paused.pause(&mut replicas.core, id, epoch);
+                replicas.pause(id, epoch);
                 core.timers.set(timer, if successor.is_some() { until } else { core.now + RETRY });
             }
-            DrainStage::Requested(_) => replicas.paused.pause(&mut replicas.core, id, epoch),
+            DrainStage::Requested(_) => replicas.pause(id, epoch),
         }
         if let Some(to) = successor.filter(|_| is_drained) {
             self.request_succession(core, replicas, slot, to, HandoverReason::Drained);
@@ -196,11 +196,11 @@ impl Drains {
     fn pass_lead_undrained(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         planned: NodeId,
     ) {
-        let partition = &replicas.core.partitions[slot];
+        let partition = &replicas.partitions[slot];
         let followers = partition
             .in_sync()
             .into_iter()
@@ -210,7 +210,7 @@ impl Drains {
             .min_by_key(|it| (it.records, it.node != planned));
         let to = best.map_or(planned, |best| best.node);
         if best.is_none_or(|best| best.records > 0) {
-            let name = replicas.core.named(partition.id);
+            let name = replicas.named(partition.id);
             core.log_event(LogLineKind::Undrained, format_args!(
                 "{name}: passing the lead to node {to}, which has not caught up within {WAIT_MAX:?}, because this node \
                  stops; records that were written with acks=1 may be lost"
@@ -233,20 +233,20 @@ impl Drains {
         core.log_event(LogLineKind::PutOff, format_args!(
             "{}: putting off a planned change for {PUT_OFF:?}, because node {to}, which is to lead, or another replica \
              that stays is behind or damaged",
-            replicas.core.named(id)
+            replicas.named(id)
         ));
     }
 
     fn request_succession(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         to: NodeId,
         reason: HandoverReason,
     ) {
         let drain = &self.all[&slot];
-        let epochs = (drain.epoch, replicas.core.partitions[slot].partition_epoch());
+        let epochs = (drain.epoch, replicas.partitions[slot].partition_epoch());
         let registration = core.peers.status(to).map(|status| status.epoch).unwrap_or_default();
         self.request(
             core,
@@ -272,12 +272,12 @@ impl Drains {
 fn is_ready_to_succeed(
     now: Instant,
     health: FollowerHealth<'_>,
-    replicas: &Replicas,
+    replicas: &ReplicaCore,
     slot: Slot,
     succession: &Succession,
     end: Offset,
 ) -> bool {
-    let partition = &replicas.core.partitions[slot];
+    let partition = &replicas.partitions[slot];
     let (Some(in_sync), Some(to)) = (partition.in_sync(), succession.to) else { return false };
     let ends = |node: NodeId| in_sync.ends(node).unwrap_or_default();
     ends(to).of(partition.durability()) >= end

@@ -14,7 +14,7 @@ use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 
 use crate::marks::{self, RareBranch};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 use crate::stream::{EpochsResponse, Handle, RepairMessage};
 
 /// The time after which a candidate asks again, since the stream may have ended.
@@ -24,12 +24,12 @@ const REQUEST_RETRY: Duration = Duration::from_millis(500);
 /// Returns whether it waits for them.
 pub(super) fn request_epochs_if_unconfirmed(
     core: &mut ReplicationCore,
-    replicas: &mut Replicas,
+    replicas: &mut ReplicaCore,
     slot: Slot,
     answers: &[HeldSubscription],
     leader: Option<(ConnId, Handle)>,
 ) -> bool {
-    if !replicas.core.storage.has_unconfirmed_epochs(slot) {
+    if !replicas.storage.has_unconfirmed_epochs(slot) {
         return false;
     }
     let serves_epochs = |conn| core.peer_supports(conn, |peer| peer.supports_veto);
@@ -41,7 +41,7 @@ pub(super) fn request_epochs_if_unconfirmed(
     let of_candidate = best.map(|(answer, _)| answer.id());
     let source = of_candidate.or(leader.filter(|&(conn, _)| serves_epochs(conn)));
     let Some((conn, handle)) = source else {
-        replicas.core.storage.confirm_epochs(slot);
+        replicas.storage.confirm_epochs(slot);
         return false;
     };
     core.streams
@@ -56,13 +56,13 @@ pub(super) fn request_epochs_if_unconfirmed(
 
 pub(super) fn send_epochs(
     core: &mut ReplicationCore,
-    replicas: &Replicas,
+    replicas: &ReplicaCore,
     slot: Slot,
     (conn, handle): (ConnId, Handle),
 ) {
-    let epochs = match replicas.core.storage.has_unconfirmed_epochs(slot) {
+    let epochs = match replicas.storage.has_unconfirmed_epochs(slot) {
         true => EpochsResponse::default(),
-        false => replicas.core.partitions[slot].exact_epochs(),
+        false => replicas.partitions[slot].exact_epochs(),
     };
     core.streams
         .encoder_for(conn)
@@ -73,11 +73,11 @@ pub(super) fn send_epochs(
 /// Takes another replica's epochs where they contradict this one's. Returns the log start if the log must be read again.
 pub(super) fn adopt_epochs(
     core: &mut ReplicationCore,
-    replicas: &mut Replicas,
+    replicas: &mut ReplicaCore,
     slot: Slot,
     epochs: &EpochsResponse,
 ) -> Option<Offset> {
-    let partition = &mut replicas.core.partitions[slot];
+    let partition = &mut replicas.partitions[slot];
     assert!(!partition.is_leader(), "a leader's epochs are confirmed");
     marks::reach(RareBranch::EpochsCompared);
     let offset = partition.adopt_epochs(epochs)?;
@@ -85,7 +85,7 @@ pub(super) fn adopt_epochs(
     let (id, start) = (partition.id, partition.log_start());
     core.log_event(LogLineKind::Reread, format_args!(
         "{}: the leader epochs in the segments differ from another replica's, from offset {offset} on; checking \
-         the log against those", replicas.core.named(id)
+         the log against those", replicas.named(id)
     ));
     Some(start)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::core::ReplicationCore;
 use super::timer::ReplicationTimer;
 use crate::ids::ConnId;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::{Handle, RepairMessage};
 
 /// How often a follower repeats its report, and a leader looks whether a follower that waits may catch up.
@@ -21,8 +21,8 @@ pub(super) struct FloorReports {
 
 impl FloorReports {
     #[inline]
-    pub fn report_change(&mut self, core: &mut ReplicationCore, replicas: &Replicas) {
-        if self.is_below_floor != replicas.core.storage.is_below_floor() {
+    pub fn report_change(&mut self, core: &mut ReplicationCore, replicas: &ReplicaCore) {
+        if self.is_below_floor != replicas.storage.is_below_floor() {
             self.is_below_floor = !self.is_below_floor;
             core.streams.conns().into_iter().for_each(|conn| self.send(core, conn));
         }

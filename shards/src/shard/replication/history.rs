@@ -9,7 +9,7 @@ use super::timer::ReplicationTimer;
 use crate::ids::{LeaderEpoch, Map};
 use crate::log::Slot;
 use crate::mail::Assignment;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 
 /// The elected replicas whose logs could not be restarted at once.
 #[derive(Debug, Default)]
@@ -39,11 +39,11 @@ impl HistoryWaits {
 pub(super) fn continue_history(
     core: &mut ReplicationCore,
     repairs: &mut Repairs,
-    replicas: &mut Replicas,
+    replicas: &mut ReplicaCore,
     slot: Slot,
     epoch: LeaderEpoch,
 ) -> bool {
-    let partition = &replicas.core.partitions[slot];
+    let partition = &replicas.partitions[slot];
     let Some(end) = partition.history_end_if_apart() else { return true };
     let (id, log) = (partition.id, partition.log_start()..partition.log_end());
     let reason = if partition.tiered.is_some() {
@@ -62,7 +62,7 @@ pub(super) fn continue_history(
         LogLineKind::Emptied,
         format_args!(
             "{}: restarting the log at {end}, where {reason}; it ended at {}",
-            replicas.core.named(id),
+            replicas.named(id),
             log.end
         ),
     );

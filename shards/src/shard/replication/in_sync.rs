@@ -84,9 +84,9 @@ impl IsrProposals {
         slot: Slot,
         look_for_lag: bool,
     ) {
-        let Some(partition) = replicas.core.partitions.get_mut(slot) else { return };
+        let Some((partition, full_followers)) = replicas.with_full_followers(slot) else { return };
         let stalled = partition.set_stalled(|node| health.should_leave_isr(core.now, node));
-        let is_bypassed = |node| replicas.full_followers.is_bypassed(slot, node);
+        let is_bypassed = |node| full_followers.is_bypassed(slot, node);
         let full = partition.set_full(is_bypassed);
         let status = |node| {
             let status = core.peers.status(node)?;
@@ -102,12 +102,10 @@ impl IsrProposals {
             core.counters.isr_shrinks += u64::from(isr.len() < before);
             core.counters.isr_expands += u64::from(isr.len() > before);
             let end = partition.log_end();
-            if let Some(in_sync) =
-                replicas.core.partitions.get(slot).and_then(|partition| partition.in_sync())
-            {
+            if let Some(in_sync) = replicas.partitions.get(slot).and_then(|partition| partition.in_sync()) {
                 let followers = in_sync.followers(core.now, end);
                 if let Some(why) = describe(&isr, followers, (&stalled, &full), core.config.lag_max) {
-                    let name = replicas.core.named(change.partition);
+                    let name = replicas.named(change.partition);
                     core.log_event(
                         LogLineKind::IsrProposed,
                         format_args!("{name}: proposing ISR change: {why}"),
@@ -126,8 +124,8 @@ impl IsrProposals {
         health: FollowerHealth<'_>,
         replicas: &mut Replicas,
     ) {
-        for slot in replicas.core.partitions.taken() {
-            let partition = &mut replicas.core.partitions[slot];
+        for slot in replicas.partitions.taken() {
+            let partition = &mut replicas.partitions[slot];
             if partition.in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
                 core.peers.forget_earlier_incarnations(partition);
                 self.maybe_expand_isr(core, health, replicas, slot);
@@ -144,10 +142,10 @@ impl IsrProposals {
         replicas: &mut Replicas,
     ) {
         let mut any = false;
-        for slot in replicas.core.partitions.taken() {
+        for slot in replicas.partitions.taken() {
             let has_followers =
                 |p: &crate::partition::Partition| p.in_sync().is_some_and(|i| i.has_followers());
-            if replicas.core.partitions.get(slot).is_some_and(has_followers) {
+            if replicas.partitions.get(slot).is_some_and(has_followers) {
                 any = true;
                 self.propose_isr(core, health, replicas, slot, true);
             }
@@ -173,10 +171,10 @@ pub(super) fn on_isr_refused(
     };
     core.log_event(
         LogLineKind::IsrRefused,
-        format_args!("{}: ISR change refused: {why}", replicas.core.named(id)),
+        format_args!("{}: ISR change refused: {why}", replicas.named(id)),
     );
-    let Some(slot) = replicas.core.storage.slot(id) else { return };
-    if let Some(partition) = replicas.core.partitions.get_mut(slot) {
+    let Some(slot) = replicas.storage.slot(id) else { return };
+    if let Some(partition) = replicas.partitions.get_mut(slot) {
         partition.on_isr_refused(core.now, partition_epoch);
         // Commits may wait for the confirmation.
         if partition.owes_confirmation() {

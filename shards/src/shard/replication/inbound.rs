@@ -15,7 +15,7 @@ use super::core::ReplicationCore;
 use super::following::ReplicatedRecords;
 use super::timer::ReplicationTimer;
 use crate::ids::{ConnId, Map};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 use crate::stream::FromFollower;
 
 /// The delay before retrying an append that the log could not accept.
@@ -93,12 +93,12 @@ impl InboundStreams {
     /// While local storage is under load, the follower withholds 1/[`CATCH_UP_SHARE`] of the window. The leader
     /// throttles replicas outside the ISR whenever that much credit is missing. In-sync replicas can still use the
     /// rest.
-    pub fn give_credit(&mut self, core: &mut ReplicationCore, replicas: &Replicas, conn: ConnId) {
+    pub fn give_credit(&mut self, core: &mut ReplicationCore, replicas: &ReplicaCore, conn: ConnId) {
         let window = core.config.stream_credit_bytes;
         let worth = window / CATCH_UP_SHARE / 4;
         let Some(inbox) = self.all.get_mut(&conn).filter(|inbox| inbox.consumed > worth) else { return };
         let mut kept = 0;
-        if !replicas.core.storage.has_slack() {
+        if !replicas.storage.has_slack() {
             kept = window.div_ceil(CATCH_UP_SHARE);
             core.timers.set(ReplicationTimer::Stalled, core.now + APPEND_RETRY_DELAY);
         }

@@ -7,68 +7,73 @@ use super::core::ReplicationCore;
 use crate::ids::Offset;
 use crate::log::Slot;
 use crate::partition::trust::{ReplicaTrust, TrustTransition};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 
 /// Returns whether the replica's disk says that it may lack committed records, so that it may give some up.
-pub(super) fn ensure_marked_suspect(core: &ReplicationCore, replicas: &mut Replicas, slot: Slot) -> bool {
+pub(super) fn ensure_marked_suspect(core: &ReplicationCore, replicas: &mut ReplicaCore, slot: Slot) -> bool {
     // Nobody would ask such a shard how complete its log is.
     if !core.peers.compare_logs() {
         return true;
     }
-    let has_changed = replicas.core.storage.relinquish_below(slot, replicas.core.partitions[slot].log_end());
-    match replicas.core.partitions[slot].trust {
+    let has_changed = replicas.storage.relinquish_below(slot, replicas.partitions[slot].log_end());
+    match replicas.partitions[slot].trust {
         trust if has_changed && trust.must_catch_up() => {
-            let checkpoint = replicas.core.storage.checkpoint_soon();
-            replicas.core.change_trust(slot, TrustTransition::RelinquishesMore(checkpoint));
+            let checkpoint = replicas.storage.checkpoint_soon();
+            replicas.change_trust(slot, TrustTransition::RelinquishesMore(checkpoint));
         }
         ReplicaTrust::Refilling => {}
-        ReplicaTrust::Relinquishing(checkpoint) if replicas.core.storage.has_checkpoint(checkpoint) => {
-            replicas.core.change_trust(slot, TrustTransition::Stored);
+        ReplicaTrust::Relinquishing(checkpoint) if replicas.storage.has_checkpoint(checkpoint) => {
+            replicas.change_trust(slot, TrustTransition::Stored);
         }
         ReplicaTrust::Relinquishing(_) => {}
-        _ => replicas.core.begin_relinquishing(slot),
+        _ => replicas.begin_relinquishing(slot),
     }
-    replicas.core.partitions[slot].trust == ReplicaTrust::Refilling
+    replicas.partitions[slot].trust == ReplicaTrust::Refilling
 }
 
 /// Truncates the log to `end`. Returns whether the journal accepted the truncation.
-pub(super) fn cut(core: &ReplicationCore, replicas: &mut Replicas, slot: Slot, end: Offset) -> bool {
-    let partition = &replicas.core.partitions[slot];
+pub(super) fn cut(core: &ReplicationCore, replicas: &mut ReplicaCore, slot: Slot, end: Offset) -> bool {
+    let partition = &replicas.partitions[slot];
     let gives_up = end.max(partition.log_start()) < partition.high_watermark() && core.peers.compare_logs();
     assert!(
         !gives_up || partition.trust == ReplicaTrust::Refilling,
         "committed records go only after `relinquish`"
     );
-    if replicas.core.storage.truncate(core.now, slot, end).is_err() {
+    if replicas.storage.truncate(core.now, slot, end).is_err() {
         return false;
     }
-    replicas.core.partitions.forget_flushing(slot, end);
-    replicas.core.partitions[slot].cut(end);
+    replicas.partitions.forget_flushing(slot, end);
+    replicas.partitions[slot].cut(end);
     true
 }
 
 /// Empties the log, so that the next record gets offset `start`. That offset must not precede the log's current
 /// first offset. Returns whether the log changed.
-pub(super) fn reset_log(core: &ReplicationCore, replicas: &mut Replicas, slot: Slot, start: Offset) -> bool {
-    let partition = &replicas.core.partitions[slot];
+pub(super) fn reset_log(
+    core: &ReplicationCore,
+    replicas: &mut ReplicaCore,
+    slot: Slot,
+    start: Offset,
+) -> bool {
+    let partition = &replicas.partitions[slot];
     // The leader may have had other records at these offsets. If these counted as deleted, their producers' retries
     // would be acknowledged as duplicates (rule R38).
     let committed = partition.high_watermark();
     if committed < start && start <= partition.log_end() && !cut(core, replicas, slot, committed) {
         return false;
     }
-    let partition = &replicas.core.partitions[slot];
+    let partition = &replicas.partitions[slot];
     let (log_start, end) = (partition.log_start(), partition.log_end());
     if start > log_start {
-        if replicas.core.storage.advance_start(core.now, slot, start).is_err() {
+        if replicas.storage.advance_start(core.now, slot, start).is_err() {
             return false;
         }
-        replicas.core.partitions[slot].start_at(start);
+        replicas.partitions[slot].start_at(start);
     }
     if end > start {
         return cut(core, replicas, slot, start);
     }
     // The log is empty now, so the leader epochs of its former records are forgotten.
-    replicas.core.partitions[slot].cut(start);
+    replicas.partitions[slot].cut(start);
     start > log_start || end < start
 }

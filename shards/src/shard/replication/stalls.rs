@@ -15,7 +15,7 @@ use super::timer::ReplicationTimer;
 use crate::ids::{ConnId, NodeId};
 use crate::log::Slot;
 use crate::repair::Handover;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::{Handle, RepairMessage};
 use crate::time::Instant;
 
@@ -77,7 +77,7 @@ impl DiskStalls {
         if overdue.is_some() {
             core.timers.set(ReplicationTimer::Disk, core.now + CHECK_EVERY);
         }
-        let shard = replicas.core.shard;
+        let shard = replicas.shard;
         match (self.since, stalled) {
             (None, None) => return,
             (None, Some(since)) => {
@@ -102,7 +102,7 @@ impl DiskStalls {
                 encoder.repair(Handle(0), RepairMessage::Stalled);
             }
         }
-        for slot in replicas.core.partitions.taken() {
+        for slot in replicas.partitions.taken() {
             self.resign_if_stalled(core, leading, replicas, slot);
         }
     }
@@ -113,14 +113,14 @@ impl DiskStalls {
         &self,
         core: &mut ReplicationCore,
         leading: &Leading,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
     ) {
         if self.since.is_none() {
-            replicas.core.partitions[slot].set_resigning(false);
+            replicas.partitions[slot].set_resigning(false);
             return;
         }
-        let Some(in_sync) = replicas.core.partitions[slot].in_sync() else { return };
+        let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
         let successor = in_sync.flushed_past_leader().find_map(|node| {
             let (follower, log) = leading.log_infos(slot).find(|(follower, _)| follower.node == node)?;
             let is_fit =
@@ -128,13 +128,13 @@ impl DiskStalls {
             Some(follower).filter(|_| is_fit && core.peer_supports(follower.conn, |peer| peer.reports_stalls))
         });
         let Some(successor) = successor else { return };
-        let has_changed = replicas.core.partitions[slot].set_resigning(true);
+        let has_changed = replicas.partitions[slot].set_resigning(true);
         if let Some(encoder) = core.streams.encoder_for(successor.conn) {
             encoder.repair(successor.handle, RepairMessage::OfferLeadership);
         }
         if has_changed {
-            replicas.core.refuse_waiters(slot);
-            let (name, node) = (replicas.core.named(replicas.core.partitions[slot].id), successor.node);
+            replicas.refuse_waiters(slot);
+            let (name, node) = (replicas.named(replicas.partitions[slot].id), successor.node);
             core.log_event(
                 LogLineKind::Resigned,
                 format_args!(
@@ -170,12 +170,12 @@ impl DiskStalls {
     pub fn request_offered_leadership(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         conn: ConnId,
     ) {
         self.mark_peer_stalled(core, conn, RESIGNATION_TTL);
-        let partition = &replicas.core.partitions[slot];
+        let partition = &replicas.partitions[slot];
         // The request holds for one partition epoch, so this replica is in the ISR if it is granted.
         if let Some(follower) = partition.follower().filter(|follower| follower.in_sync)
             && let Some(own) = core.peers.status(partition.node())

@@ -10,7 +10,7 @@ use crate::log::Slot;
 use crate::log::storage::ReadFault;
 use crate::mail::EpochEnd;
 use crate::partition::Partition;
-use crate::shard::replicas::{RepairRead, Replicas};
+use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage};
 
 /// The most that is sent in one answer, unless a single batch is larger.
@@ -24,15 +24,14 @@ pub(super) fn supply(
     want: RangeRequest,
     agrees: bool,
 ) {
-    let partition = &replicas.core.partitions[slot];
+    let partition = &replicas.partitions[slot];
     // A shorter log that ends in the same leader epoch is a prefix of the other.
     let epoch =
         if want.to < partition.log_end() { partition.epoch_of(want.to) } else { partition.position().1 };
     let is_anchored = want.anchor.is_some() && epoch == want.anchor;
     let below = if agrees || is_anchored { partition.log_end() } else { partition.high_watermark() };
     let below = if want.from >= partition.log_start() { below } else { want.from };
-    replicas.reads.read_for_repair(
-        &mut replicas.core,
+    replicas.read_for_repair(
         slot,
         want.from..below,
         SUPPLY_BYTES,
@@ -48,7 +47,7 @@ pub(super) fn supply_tail(
     to: (ConnId, Handle),
     (from, last_epoch): (Offset, Option<LeaderEpoch>),
 ) {
-    let partition = &replicas.core.partitions[slot];
+    let partition = &replicas.partitions[slot];
     let (log_start, end) = (partition.log_start(), partition.log_end());
     // A log that ends before removed tombstones has to be recopied, which only a follower does (rule R40).
     let first = log_start.max(partition.removal.removed);
@@ -78,13 +77,13 @@ pub(super) fn supply_tail(
 
 pub(super) fn on_supply_read(
     core: &mut ReplicationCore,
-    replicas: &Replicas,
+    replicas: &ReplicaCore,
     slot: Slot,
     (conn, handle): (ConnId, Handle),
     want: RangeRequest,
     result: Result<Vec<Bytes>, ReadFault>,
 ) {
-    let partition = &replicas.core.partitions[slot];
+    let partition = &replicas.partitions[slot];
     // A log that was copied or rebuilt from compacted batches has never known of their aborted transactions.
     let compactable = if partition.config().log.compact { partition.decided_end() } else { Offset::ZERO };
     let want = RangeRequest { cleaned: want.cleaned.max(compactable), ..want };

@@ -15,7 +15,7 @@ use crate::log::Slot;
 use crate::mail::EpochEnd;
 use crate::marks::{self, RareBranch};
 use crate::partition::follower::Truncation;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::{Handle, RangeResponse, Refusal, RepairMessage};
 use crate::time::Instant;
 
@@ -42,12 +42,12 @@ impl TailCopy {
     pub fn ask(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         answers: &mut Vec<HeldSubscription>,
         best: HeldSubscription,
     ) -> bool {
-        let (own, source) = (replicas.core.log_info(slot), best.id());
+        let (own, source) = (replicas.log_info(slot), best.id());
         let can_lead = core.peers.may_be_successor(best.node) && core.peers.is_running(best.node);
         let gives_up_at = *self.gives_up_at.get_or_insert(core.now + COPY_TIME_MAX);
         if can_lead && (gives_up_at <= core.now || own.lacks_producer_state || own.has_holes) {
@@ -83,7 +83,7 @@ impl TailCopy {
         from: HeldSubscription,
         supply: &RangeResponse,
     ) {
-        let before = replicas.core.partitions[slot].log_end();
+        let before = replicas.partitions[slot].log_end();
         let mut rest = &supply.batches[..];
         while supply.from == before
             && let Some(newest) = from.asked.last_epoch
@@ -93,7 +93,7 @@ impl TailCopy {
         {
             rest = &rest[len..];
         }
-        let has_grown = replicas.core.partitions[slot].log_end() > before;
+        let has_grown = replicas.partitions[slot].log_end() > before;
         if has_grown {
             marks::reach(RareBranch::CandidateCopiesTail);
         }
@@ -104,11 +104,11 @@ impl TailCopy {
     pub fn on_tail_diverges(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         known: EpochEnd,
     ) {
-        let partition = &replicas.core.partitions[slot];
+        let partition = &replicas.partitions[slot];
         let uncommitted = partition.high_watermark()..partition.log_end();
         let is_cut = match partition.truncation_for_divergence(known.epoch, known.end) {
             Truncation::Cut { end } => uncommitted.contains(&end) && cut(core, replicas, slot, end),

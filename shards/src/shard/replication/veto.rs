@@ -14,7 +14,7 @@ use crate::log::Slot;
 use crate::marks::{self, RareBranch};
 use crate::partition::Partition;
 use crate::repair::{Handover, HandoverReason, Veto};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 use crate::stream::ReplicaLogInfo;
 
 /// How long a leader waits for the other replicas after a veto. The partition takes no records meanwhile.
@@ -84,19 +84,15 @@ impl PendingVeto {
 }
 
 /// Returns whether a follower refuses to truncate from `kept` on. It then asks for a comparison.
-pub(super) fn try_veto(core: &mut ReplicationCore, replicas: &Replicas, slot: Slot, kept: Offset) -> bool {
-    let partition = &replicas.core.partitions[slot];
+pub(super) fn try_veto(core: &mut ReplicationCore, replicas: &ReplicaCore, slot: Slot, kept: Offset) -> bool {
+    let partition = &replicas.partitions[slot];
     let (Some(follower), Some(own)) = (partition.follower(), core.peers.status(partition.node())) else {
         return false;
     };
     // Such a log could not lead. One that the bucket contradicts would be emptied first (rule R55).
     let is_unfit = partition.derived_end().is_some() || partition.history_end_if_apart().is_some();
     let is_judged = matches!(partition.veto, Some(Veto::Raised(_) | Veto::Overruled));
-    if is_unfit
-        || is_judged
-        || !core.peers.all_support_veto()
-        || !replicas.core.has_committed_from(slot, kept)
-    {
+    if is_unfit || is_judged || !core.peers.all_support_veto() || !replicas.has_committed_from(slot, kept) {
         return false;
     }
     // A fenced node is not given the lead, so it waits with its one veto.

@@ -245,7 +245,7 @@ fn who_does_not_come_closer_gets_more_until_it_does() {
         let last = second(&mut cluster, 200);
         assert_eq!(last > first * 3, is_urgent, "{first}, then {last} bytes in a second");
         assert_eq!(cluster.stats(A).bytes_out_urgent > 0, is_urgent);
-        let urgent_reads = cluster.rig(A).shard.replicas.core.storage.stats().urgent_reads;
+        let urgent_reads = cluster.rig(A).shard.replicas.storage.stats().urgent_reads;
         assert_eq!(urgent_reads > 0, is_urgent, "the disk hurries too");
         // Hardly any records are appended any more, so C gets no priority.
         cluster.slow_disks.clear();
@@ -332,7 +332,7 @@ fn offsets_that_compaction_took_reach_followers_as_batches_without_records() {
         cluster.run();
     }
     cluster.after(Duration::from_secs(120));
-    assert!(cluster.rigs[&on(A)].shard.replicas.core.storage.stats().compactions > 0, "the log has gaps");
+    assert!(cluster.rigs[&on(A)].shard.replicas.storage.stats().compactions > 0, "the log has gaps");
     let sent = cluster.bytes;
     cluster.cut_off.clear();
     cluster.settle();

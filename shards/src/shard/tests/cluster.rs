@@ -454,8 +454,8 @@ impl Cluster {
     pub fn replica(&self, node: NodeId, index: u32) -> &crate::partition::Partition {
         let shard = ShardId(u16::try_from(index / 100).unwrap());
         let shard = &self.rigs[&(node, shard)].shard;
-        let slot = shard.replicas.core.storage.slot(partition(index)).expect("the replica is there");
-        shard.replicas.core.partitions.get(slot).expect("the replica is there")
+        let slot = shard.replicas.storage.slot(partition(index)).expect("the replica is there");
+        shard.replicas.partitions.get(slot).expect("the replica is there")
     }
 
     /// Returns the log start, the high watermark and the log end of a replica.
@@ -468,7 +468,7 @@ impl Cluster {
     pub fn log(&mut self, node: NodeId, index: u32) -> Vec<u8> {
         let shard = ShardId(u16::try_from(index / 100).unwrap());
         let rig = self.rigs.get_mut(&(node, shard)).unwrap();
-        let storage = &mut rig.shard.replicas.core.storage;
+        let storage = &mut rig.shard.replicas.storage;
         let slot = storage.slot(partition(index)).unwrap();
         let (from, below) = (storage.start(slot).unwrap(), storage.end(slot).unwrap());
         let wanted = crate::log::storage::ReadRequest {
@@ -489,7 +489,7 @@ impl Cluster {
     pub fn whole_log(&mut self, node: NodeId, index: u32) -> Vec<Bytes> {
         let (start, _, end) = self.ends(node, index);
         let rig = self.rig(node);
-        let storage = &mut rig.shard.replicas.core.storage;
+        let crate::shard::replicas::ReplicaCore { storage, partitions, .. } = &mut *rig.shard.replicas;
         let slot = storage.slot(partition(index)).unwrap();
         let mut from = Offset(start);
         let mut all = Vec::new();
@@ -510,7 +510,7 @@ impl Cluster {
                         Some(_) => continue,
                         None => {}
                     }
-                    match storage.poll_op(rig.now, &rig.shard.replicas.core.partitions) {
+                    match storage.poll_op(rig.now, partitions) {
                         Some(op) => {
                             let event = do_disk(&mut rig.files, op);
                             storage.handle(rig.now, event);
@@ -532,7 +532,7 @@ impl Cluster {
 
     /// Whether the node has a log for the partition, either recovered from disk or created by an assignment.
     pub fn knows(&self, node: NodeId, index: u32) -> bool {
-        self.rigs[&on(node)].shard.replicas.core.storage.slot(partition(index)).is_some()
+        self.rigs[&on(node)].shard.replicas.storage.slot(partition(index)).is_some()
     }
 
     pub fn committed(&self, index: u32) -> &Assignment {

@@ -9,8 +9,8 @@ const FLOOR_BYTES: u64 = 1 << 30;
 
 fn set_free(rig: &mut Rig, free_bytes: u64) {
     rig.free_bytes = free_bytes;
-    if !rig.shard.replicas.core.storage.is_below_floor() {
-        rig.shard.replicas.core.storage.set_space(&DiskSpace::new(1, 1 << 20, None, Some(FLOOR_BYTES)));
+    if !rig.shard.replicas.storage.is_below_floor() {
+        rig.shard.replicas.storage.set_space(&DiskSpace::new(1, 1 << 20, None, Some(FLOOR_BYTES)));
     }
     rig.handle(Input::Timeout);
 }

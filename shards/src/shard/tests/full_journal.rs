@@ -9,7 +9,7 @@ use super::*;
 fn fill_journal(world: &mut World, node: NodeId) {
     let rig = world.rig(node);
     rig.is_journal_full = true;
-    let storage = &mut rig.shard.replicas.core.storage;
+    let storage = &mut rig.shard.replicas.storage;
     let slot = storage.slot(partition(0)).unwrap();
     storage.mark_joined(rig.now, slot, LeaderEpoch(0)).unwrap();
     rig.handle(Input::Timeout);

@@ -388,7 +388,7 @@ fn appends_that_ask_for_a_pause_are_counted() {
             panic!("refused before any pause")
         };
         let is_throttled = !appended.throttle.is_zero();
-        assert_eq!(rig.shard.replicas.core.stats.appends_throttled, u64::from(is_throttled));
+        assert_eq!(rig.shard.replicas.stats.appends_throttled, u64::from(is_throttled));
         if is_throttled {
             break;
         }

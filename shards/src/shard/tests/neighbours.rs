@@ -34,7 +34,7 @@ fn send(rig: &mut Rig, conn: u64, index: u32, len: usize) -> u64 {
 }
 
 fn appended(rig: &Rig) -> u64 {
-    rig.shard.replicas.core.stats.batches_appended
+    rig.shard.replicas.stats.batches_appended
 }
 
 /// Runs the disk until `token` is answered. Returns the bytes that it wrote meanwhile.
@@ -87,7 +87,7 @@ fn paced_bulk_stays_below_the_limit_and_leaves_a_share_to_a_writer_with_one_batc
             let event = rig.do_disk(op);
             rig.handle(Input::Disk(event));
         }
-        assert!(ms < 1000 || rig.shard.replicas.core.storage.unflushed_bytes() < 4 << 20, "at {ms} ms");
+        assert!(ms < 1000 || rig.shard.replicas.storage.unflushed_bytes() < 4 << 20, "at {ms} ms");
         rig.after(Duration::from_millis(1));
     }
     assert!(sent[0] > 100 && sent[1] > sent[0] / 4, "{sent:?}");

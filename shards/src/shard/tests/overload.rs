@@ -6,7 +6,7 @@ use super::*;
 fn overload(rig: &mut Rig, queued: usize) -> Vec<u64> {
     let records = batch(&"a".repeat(400_000));
     let (mut sent, mut waiting) = (0, Vec::new());
-    while sent - rig.shard.replicas.core.stats.batches_appended < queued as u64 {
+    while sent - rig.shard.replicas.stats.batches_appended < queued as u64 {
         let token = rig.append(0, Acks::All, records.clone());
         sent += 1;
         match rig.answer(token) {
@@ -34,7 +34,7 @@ fn an_append_that_finds_no_room_in_time_is_told_so() {
     rig.after(Duration::from_secs(3600));
     assert_eq!(rig.error(waiting[0]), Some(PartitionError::TimedOut));
     assert_eq!(rig.error(*waiting.last().unwrap()), Some(PartitionError::Overloaded));
-    assert_eq!(rig.shard.replicas.core.stats.appends_overloaded, 1);
+    assert_eq!(rig.shard.replicas.stats.appends_overloaded, 1);
 }
 
 #[test]

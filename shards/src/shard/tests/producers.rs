@@ -25,12 +25,12 @@ impl Rig {
     }
 
     fn producer_bytes(&self) -> usize {
-        self.shard.replicas.core.partitions.iter().map(|partition| partition.footprint().bytes()).sum()
+        self.shard.replicas.partitions.iter().map(|partition| partition.footprint().bytes()).sum()
     }
 
     /// Whether the first partition knows the sequence number of a producer.
     fn knows_producer(&self, id: u64) -> bool {
-        let all = self.shard.replicas.core.partitions.iter().next().unwrap().active_producers(self.now, 0);
+        let all = self.shard.replicas.partitions.iter().next().unwrap().active_producers(self.now, 0);
         all.iter().any(|known| known.producer.id.0 == id && known.last_sequence.is_some())
     }
 

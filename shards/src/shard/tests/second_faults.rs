@@ -357,7 +357,7 @@ fn a_leader_that_has_lost_tombstones_drops_the_uncommitted_hole_at_which_its_fol
     world.damage_segment(B, "u=uncommitted", InjectedDamage::Record);
     world.verify(&[B]);
     let replicas = &world.rig(B).shard.replicas;
-    assert!(replicas.core.has_lost_tombstones(replicas.core.slot(partition(0)).unwrap(), Offset::ZERO));
+    assert!(replicas.has_lost_tombstones(replicas.slot(partition(0)).unwrap(), Offset::ZERO));
     marks::take().for_each(drop);
     world.start_up(&[A, C]);
     world.pass(2 * WAIT);

@@ -10,7 +10,7 @@ const LARGE_BYTES: usize = 100_000;
 
 /// Raises the limit of the leader alone. The new streams tell the followers of it.
 fn raise_limit(world: &mut World) {
-    world.rig(A).shard.replicas.core.batch_bytes_max = u32::MAX;
+    world.rig(A).shard.replicas.batch_bytes_max = u32::MAX;
     world.state.config.batch_bytes_max = u32::MAX;
     world.publish();
     world.break_streams(A);
@@ -36,10 +36,10 @@ fn followers_copy_a_batch_that_they_would_refuse_from_a_producer() {
 #[test]
 fn a_new_replica_copies_a_batch_from_before_the_limit_was_lowered() {
     let mut world = World::of(RecordLocation::Segments, 1, &[A, B], |_| {});
-    let usual = world.rig(A).shard.replicas.core.batch_bytes_max;
+    let usual = world.rig(A).shard.replicas.batch_bytes_max;
     raise_limit(&mut world);
     world.write(&"x".repeat(LARGE_BYTES));
-    world.rig(A).shard.replicas.core.batch_bytes_max = usual;
+    world.rig(A).shard.replicas.batch_bytes_max = usual;
     world.pass(SECOND);
     world.reassign(&ALL);
     world.pass(5 * SECOND);

@@ -30,7 +30,7 @@ fn of(Producer { id, epoch }: Producer, sequence: u32, record: &str) -> BatchBui
 
 impl Rig {
     fn replica(&self) -> &Partition {
-        self.shard.replicas.core.partitions.iter().next().unwrap()
+        self.shard.replicas.partitions.iter().next().unwrap()
     }
 
     fn offer(&mut self, producer: Producer, sequence: u32, record: &str) -> u64 {

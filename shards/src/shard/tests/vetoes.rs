@@ -125,7 +125,7 @@ fn a_follower_that_is_refilling_gives_up_further_records_only_once_its_disk_says
     let mut world = with_a_leader_that_has_gone_on(|world| world.state.config.isr_min = 1);
     world.cut_off(B);
     world.start_up(&[B]);
-    let core = &mut world.rig(B).shard.replicas.core;
+    let core = &mut world.rig(B).shard.replicas;
     let slot = core.slot(partition(0)).unwrap();
     core.partitions[slot].trust = ReplicaTrust::Refilling;
     world.cut_off.clear();

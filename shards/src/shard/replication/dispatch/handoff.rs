@@ -7,7 +7,7 @@ use super::ShardReplication;
 use crate::ids::ShardId;
 use crate::log::Slot;
 use crate::mail::Assignment;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::Refusal;
 
 /// What replication knows of a replica.
@@ -19,8 +19,8 @@ pub(in crate::shard) struct ReplicationRole {
 
 impl ShardReplication {
     /// Returns why the replica cannot leave the shard now.
-    pub fn obstacle(&self, replicas: &Replicas, slot: Slot) -> Option<&'static str> {
-        let partition = &replicas.core.partitions[slot];
+    pub fn obstacle(&self, replicas: &ReplicaCore, slot: Slot) -> Option<&'static str> {
+        let partition = &replicas.partitions[slot];
         if self.repairs.is_in_repair(slot)
             || partition.derived_end().is_some()
             || partition.trust.is_suspect()
@@ -62,7 +62,7 @@ impl ShardReplication {
     pub fn attach(&mut self, replicas: &mut Replicas, slot: Slot, role: ReplicationRole) {
         self.candidacies.attach(slot, role.leads);
         role.follows.into_iter().for_each(|link| self.following.follow_over(slot, link));
-        let partition = &mut replicas.core.partitions[slot];
+        let partition = &mut replicas.partitions[slot];
         if partition.is_leader() {
             partition.set_resigning(false);
             self.core.peers.forget_earlier_incarnations(partition);

@@ -12,7 +12,7 @@ use super::ShardReplication;
 use crate::front::CloseReason;
 use crate::ids::ConnId;
 use crate::shard::PeerInput;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::{
     Ack, FromFollower, FromLeader, Handle, Hello, Messages, RangeResponse, RepairMessage, ReplicaLogInfo,
     StreamError, Subscribe, VERSION, WithRepair,
@@ -48,14 +48,14 @@ impl ShardReplication {
         }
     }
 
-    fn on_stream(&mut self, replicas: &Replicas, conn: ConnId, peer: StreamPeer) {
+    fn on_stream(&mut self, replicas: &ReplicaCore, conn: ConnId, peer: StreamPeer) {
         let older = self.core.streams.open(conn, peer);
         if peer.leads {
             self.inbound.on_stream_opened(conn);
         } else {
             self.leading.on_stream_opened(conn, peer);
         }
-        if replicas.core.is_stopping {
+        if replicas.is_stopping {
             return self.close_stream(conn, CloseReason::Stopping);
         }
         let link = (peer.node, peer.shard);
@@ -70,7 +70,7 @@ impl ShardReplication {
         for (older, _) in older {
             self.close_stream(older, CloseReason::Superseded);
         }
-        let hello = Hello { version: VERSION, batch_bytes_max: replicas.core.batch_bytes_max };
+        let hello = Hello { version: VERSION, batch_bytes_max: replicas.batch_bytes_max };
         if peer.leads {
             if !self.following.on_link_open(&mut self.core, link, conn, hello) {
                 self.close_stream(conn, CloseReason::Superseded);
@@ -164,7 +164,7 @@ impl ShardReplication {
             self.maybe_expand_isr(replicas, progress.slot);
         }
         replicas.answer_committed(progress.slot);
-        replicas.deletions.finish(&mut replicas.core);
+        replicas.finish_deletions();
         Ok(())
     }
 
@@ -332,7 +332,7 @@ impl ShardReplication {
             }
             FromLeader::Diverging { handle, epoch, end } => {
                 if let Some(slot) = following.asked(conn, handle) {
-                    let truncation = replicas.core.partitions[slot].truncation_for_divergence(epoch, end);
+                    let truncation = replicas.partitions[slot].truncation_for_divergence(epoch, end);
                     following.truncate(core, repairs, replicas, slot, truncation);
                 }
             }

@@ -31,7 +31,7 @@ use crate::observation;
 use crate::repair::ShardCommand;
 use crate::shard::ReplicationConfig;
 use crate::shard::io::ReplicationOutput;
-use crate::shard::replicas::{Replicas, StreamRead};
+use crate::shard::replicas::{ReplicaCore, Replicas, StreamRead};
 use crate::stats::{FollowerStats, ReplicationStats};
 use crate::time::Instant;
 
@@ -97,8 +97,8 @@ impl ShardReplication {
             self.maybe_expand_isr(replicas, slot);
         }
         self.drains.step_changed(&mut self.core, FollowerHealth::new(&self.leading, &self.stalls), replicas);
-        let is_quiet = replicas.core.changed.is_empty()
-            && replicas.core.progressed.is_empty()
+        let is_quiet = replicas.changed.is_empty()
+            && replicas.progressed.is_empty()
             && self.core.is_quiet()
             && self.isr_proposals.is_quiet()
             && self.following.is_quiet();
@@ -108,7 +108,7 @@ impl ShardReplication {
         self.isr_proposals.send(&mut self.core);
         self.core.send_handovers();
         self.leading.schedule_changed(&mut self.core, replicas);
-        for slot in replicas.core.progressed.drain(..) {
+        for slot in replicas.progressed.drain(..) {
             self.following.schedule_ack(slot);
         }
         while let Some(unused) = self.following.service_links(&mut self.core, &self.repairs, replicas) {
@@ -141,7 +141,7 @@ impl ShardReplication {
                 ReplicationTimer::CatchUp => core.streams.activate_all(),
                 ReplicationTimer::Throttle => self.leading.release_throttled(core),
                 ReplicationTimer::Lag => self.isr_proposals.check_lag(core, health, replicas),
-                ReplicationTimer::Summary => core.log_summary(replicas.core.shard),
+                ReplicationTimer::Summary => core.log_summary(replicas.shard),
                 ReplicationTimer::Candidate(slot) => self.decide(replicas, slot),
                 ReplicationTimer::Resign(slot) => {
                     self.candidacies.resign_if_damaged(core, &self.leading, replicas, slot)
@@ -159,7 +159,7 @@ impl ShardReplication {
                 // Followers whose disks stand still leave the ISRs, and those whose disks work again return.
                 ReplicationTimer::StalledPeers => {
                     self.stalls.expire_reports(core);
-                    replicas.core.partitions.taken().for_each(|slot| self.maybe_expand_isr(replicas, slot));
+                    replicas.partitions.taken().for_each(|slot| self.maybe_expand_isr(replicas, slot));
                 }
             }
         }
@@ -185,8 +185,8 @@ impl ShardReplication {
         match directive {
             ShardCommand::Peers(peers) => {
                 self.core.peers.set_capabilities(&peers);
-                replicas.core.peers_take_any_batch = peers.iter().all(|peer| peer.supports_space);
-                replicas.core.storage.store_removed(self.core.peers.all_support_veto());
+                replicas.peers_take_any_batch = peers.iter().all(|peer| peer.supports_space);
+                replicas.storage.store_removed(self.core.peers.all_support_veto());
                 self.decide_all(replicas);
             }
             ShardCommand::Elected(all) => self.candidacies.announce_elections(all),
@@ -194,7 +194,7 @@ impl ShardReplication {
             ShardCommand::Vetoes(all) => self.candidacies.announce_vetoes(all),
             ShardCommand::Successions(all) => self.drains.announce(all),
             ShardCommand::Verify => {
-                replicas.core.storage.verify();
+                replicas.storage.verify();
                 for slot in self.repairs.slots() {
                     self.repairs.wake(&mut self.core, replicas, slot);
                 }
@@ -220,7 +220,7 @@ impl ShardReplication {
 
     pub fn on_stream_read(
         &mut self,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         read: StreamRead,
         result: Result<Vec<Bytes>, ReadFault>,
     ) {
@@ -249,9 +249,9 @@ impl ShardReplication {
     }
 
     /// Returns the current state of replication, and its counters.
-    pub fn stats(&self, replicas: &Replicas) -> ReplicationStats {
+    pub fn stats(&self, replicas: &ReplicaCore) -> ReplicationStats {
         let mut stats = self.core.counters;
-        for partition in replicas.core.partitions.iter() {
+        for partition in replicas.partitions.iter() {
             let Some(in_sync) = partition.in_sync() else {
                 let is_following = partition.follower().is_some();
                 stats.following += u64::from(is_following);
@@ -270,11 +270,11 @@ impl ShardReplication {
         stats
     }
 
-    pub fn follower_stats(&self, replicas: &Replicas) -> Vec<FollowerStats> {
+    pub fn follower_stats(&self, replicas: &ReplicaCore) -> Vec<FollowerStats> {
         self.leading.follower_stats(self.core.now, replicas)
     }
 
-    pub fn observe(&self, now: Instant, replicas: &Replicas) -> Vec<observation::Stream> {
+    pub fn observe(&self, now: Instant, replicas: &ReplicaCore) -> Vec<observation::Stream> {
         self.leading.observe(now, replicas)
     }
 }

@@ -13,19 +13,17 @@ use crate::log::Slot;
 use crate::log::storage::{ReadFault, RepairEvent};
 use crate::marks::{self, RareBranch};
 use crate::repair::RepairStats;
-use crate::shard::replicas::{RepairRead, Replicas};
+use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 use crate::stream::EpochsResponse;
 
 impl ShardReplication {
     pub fn on_repair_event(&mut self, replicas: &mut Replicas, slot: Slot, event: RepairEvent) {
         match event {
-            RepairEvent::Replayed(mark) => replicas.core.replay_mark(slot, mark),
-            RepairEvent::Rewound(end) => {
-                replicas.core.recovering(slot).into_iter().for_each(|p| p.rewind(end))
-            }
+            RepairEvent::Replayed(mark) => replicas.replay_mark(slot, mark),
+            RepairEvent::Rewound(end) => replicas.recovering(slot).into_iter().for_each(|p| p.rewind(end)),
             RepairEvent::Underived(from) => self.repairs.on_underived(replicas, slot, from),
             RepairEvent::Removed(removed) => {
-                if let Some(partition) = replicas.core.recovering(slot) {
+                if let Some(partition) = replicas.recovering(slot) {
                     partition.removal.on_removed(removed);
                     partition.removal.on_applied(removed);
                 }
@@ -54,14 +52,14 @@ impl ShardReplication {
         result: Result<Vec<Bytes>, ReadFault>,
     ) {
         match why {
-            _ if replicas.core.partitions.get(slot).is_none() => {}
+            _ if replicas.partitions.get(slot).is_none() => {}
             RepairRead::RangeResponse(conn, handle, want) => {
                 on_supply_read(&mut self.core, replicas, slot, (conn, handle), want, result)
             }
             RepairRead::Aside(from) => self.repairs.on_aside_read(replicas, slot, from, result),
             RepairRead::Derive(from, cut) => {
-                let holds = replicas.core.partitions[slot].derived_end() == Some(from)
-                    && replicas.core.storage.last_truncation(slot) == cut;
+                let holds = replicas.partitions[slot].derived_end() == Some(from)
+                    && replicas.storage.last_truncation(slot) == cut;
                 let batches = result.ok().filter(|_| holds).unwrap_or_default();
                 if self.repairs.derive(&mut self.core, replicas, slot, batches) {
                     self.on_replica_changed(replicas, slot);
@@ -74,13 +72,13 @@ impl ShardReplication {
         self.repairs.forget(&mut self.core, slot);
     }
 
-    pub fn repair_stats(&self, replicas: &Replicas) -> RepairStats {
+    pub fn repair_stats(&self, replicas: &ReplicaCore) -> RepairStats {
         self.repairs.stats(&self.leading, &self.candidacies, replicas)
     }
 
     pub(super) fn accept_loss(&mut self, replicas: &mut Replicas, partition: PartitionId) {
-        let Some(slot) = replicas.core.slot(partition) else { return };
-        if replicas.core.partitions[slot].is_leader() || self.candidacies.is_candidate(slot) {
+        let Some(slot) = replicas.slot(partition) else { return };
+        if replicas.partitions[slot].is_leader() || self.candidacies.is_candidate(slot) {
             self.repairs.accept_loss(&mut self.core, replicas, slot);
         }
         self.candidacies.accept_loss(slot);
@@ -148,7 +146,7 @@ impl ShardReplication {
             return false;
         }
         marks::reach(RareBranch::CandidateGivesWay);
-        replicas.core.partitions[slot].repairability.is_beyond_repair = true;
+        replicas.partitions[slot].repairability.is_beyond_repair = true;
         self.decide(replicas, slot);
         self.candidacies.is_handing_over(slot)
     }
@@ -159,7 +157,7 @@ impl ShardReplication {
         if missing.covers_all_replicas
             && self.truncate_uncommitted(replicas, missing.slot, missing.range.start)
         {
-            replicas.core.storage.cancel_rewrite();
+            replicas.storage.cancel_rewrite();
         } else {
             self.repairs.give_up(replicas, missing);
         }
@@ -175,16 +173,16 @@ impl ShardReplication {
     }
 
     pub(super) fn on_epochs(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
-        if !replicas.core.storage.has_unconfirmed_epochs(slot) {
+        if !replicas.storage.has_unconfirmed_epochs(slot) {
             return;
         }
         if let Some(start) = adopt_epochs(&mut self.core, replicas, slot, epochs) {
             // Producers and transactions came from the same batches.
             self.repairs.on_underived(replicas, slot, start);
-            replicas.core.storage.on_replica_changed(slot);
+            replicas.storage.on_replica_changed(slot);
             self.on_replica_changed(replicas, slot);
         }
-        replicas.core.storage.confirm_epochs(slot);
+        replicas.storage.confirm_epochs(slot);
         self.repairs.wake(&mut self.core, replicas, slot);
     }
 }

@@ -17,17 +17,17 @@ use crate::mail::{Assignment, Durability};
 use crate::marks::{self, RareBranch};
 use crate::partition::AssignmentEffect;
 use crate::partition::trust::TrustTransition;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::Refusal;
 
 impl ShardReplication {
     pub fn assign_all(&mut self, replicas: &mut Replicas, assignments: &[Assignment]) {
-        let has_lost_logs = replicas.core.storage.take_lost_logs();
+        let has_lost_logs = replicas.storage.take_lost_logs();
         for assignment in assignments {
-            let is_new = replicas.core.storage.slot(assignment.partition).is_none();
-            let slot = replicas.core.storage.open(assignment.partition);
+            let is_new = replicas.storage.slot(assignment.partition).is_none();
+            let slot = replicas.storage.open(assignment.partition);
             if is_new && has_lost_logs {
-                replicas.core.storage.mark_tail_suspect(slot, true);
+                replicas.storage.mark_tail_suspect(slot, true);
             }
             self.assign(replicas, slot, assignment);
         }
@@ -36,8 +36,9 @@ impl ShardReplication {
     }
 
     fn assign(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
-        replicas.core.storage.configure(slot, &assignment.config.log);
-        let partition = replicas.core.partitions.get_or_new(slot, assignment.partition);
+        replicas.storage.configure(slot, &assignment.config.log);
+        let ReplicaCore { partitions, storage, .. } = &mut **replicas;
+        let partition = partitions.get_or_new(slot, assignment.partition);
         if assignment.partition_epoch < partition.partition_epoch() {
             return;
         }
@@ -49,14 +50,14 @@ impl ShardReplication {
         );
         if partition.compares && !compared {
             // A job from before would remove tombstones and markers that the other replicas are not told of (rule R39).
-            let was_running = replicas.core.storage.cancel_compaction_of(slot);
+            let was_running = storage.cancel_compaction_of(slot);
             if was_running {
                 marks::reach(RareBranch::CompactionMeetsNewReplica);
             }
         }
         self.candidacies.apply_announced(assignment.partition, partition);
-        replicas.core.distrust_if_tail_suspect(slot);
-        replicas.tier.learn_history(&mut replicas.core, slot);
+        replicas.distrust_if_tail_suspect(slot);
+        replicas.learn_history(slot);
         let awaits_history = self.history_waits.is_waiting(slot, assignment.leader_epoch);
         if self.candidacies.update(&mut self.core, replicas, slot, assignment, awaits_history) {
             self.go_offline(replicas, slot, assignment.clone());
@@ -65,7 +66,7 @@ impl ShardReplication {
             self.take_role(replicas, slot, assignment);
         }
         if begins_to_flush {
-            replicas.core.storage.flush_soon();
+            replicas.storage.flush_soon();
         }
         let health = FollowerHealth::new(&self.leading, &self.stalls);
         self.drains.update(&mut self.core, health, replicas, slot, assignment);
@@ -73,7 +74,7 @@ impl ShardReplication {
 
     pub(super) fn retry_continue_history(&mut self, replicas: &mut Replicas, slot: Slot) {
         if let Some(assignment) =
-            self.history_waits.end(slot).filter(|_| replicas.core.partitions.get(slot).is_some())
+            self.history_waits.end(slot).filter(|_| replicas.partitions.get(slot).is_some())
         {
             self.take_role(replicas, slot, &assignment);
         }
@@ -112,7 +113,7 @@ impl ShardReplication {
     }
 
     /// Returns whether the replica waits for another one's leader epochs.
-    pub(super) fn request_epochs(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
+    pub(super) fn request_epochs(&mut self, replicas: &mut ReplicaCore, slot: Slot) -> bool {
         let (answers, leader) = (self.candidacies.answers(slot), self.following.subscription(slot));
         request_epochs_if_unconfirmed(&mut self.core, replicas, slot, answers, leader)
     }
@@ -124,31 +125,31 @@ impl ShardReplication {
 
     fn take_role(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
         self.history_waits.end(slot);
-        if replicas.core.partitions[slot].would_become_leader(assignment)
+        if replicas.partitions[slot].would_become_leader(assignment)
             && !continue_history(&mut self.core, &mut self.repairs, replicas, slot, assignment.leader_epoch)
         {
             self.go_offline(replicas, slot, assignment.clone());
             return self.history_waits.begin(&mut self.core, slot, assignment.clone());
         }
-        match replicas.core.partitions[slot].assign(replicas.core.now, assignment) {
+        match replicas.partitions[slot].assign(self.core.now, assignment) {
             AssignmentEffect::Stale => return,
             AssignmentEffect::Leading => {
                 self.leading.unsubscribe_removed_replicas(&mut self.core, replicas, slot);
                 self.begin_to_lead(replicas, slot);
             }
             AssignmentEffect::LeadingAnew => {
-                replicas.core.change_trust(slot, TrustTransition::Won);
+                replicas.change_trust(slot, TrustTransition::Won);
                 self.following.unfollow(&mut self.core, &mut self.repairs, slot);
-                replicas.core.storage.confirm_epochs(slot);
-                replicas.core.refuse_waiters(slot);
+                replicas.storage.confirm_epochs(slot);
+                replicas.refuse_waiters(slot);
                 self.leading.end_subscriptions(&mut self.core, slot, Refusal::FencedEpoch);
                 self.join_as_leader(replicas, slot);
                 self.begin_to_lead(replicas, slot);
             }
             // The durability setting may have changed, and with it the end of the log that counts as acknowledged.
-            AssignmentEffect::Following => replicas.core.progressed.push(slot),
+            AssignmentEffect::Following => replicas.progressed.push(slot),
             AssignmentEffect::FollowingAnew => {
-                replicas.core.change_trust(slot, TrustTransition::Follows);
+                replicas.change_trust(slot, TrustTransition::Follows);
                 self.end_role(replicas, slot);
                 self.following.follow(&mut self.core, &mut self.repairs, replicas, slot);
             }
@@ -157,8 +158,8 @@ impl ShardReplication {
                 self.end_role(replicas, slot);
             }
         }
-        replicas.deletions.finish(&mut replicas.core);
-        replicas.core.storage.on_removable(slot);
+        replicas.finish_deletions();
+        replicas.storage.on_removable(slot);
         self.repairs.wake(&mut self.core, replicas, slot);
     }
 
@@ -166,19 +167,19 @@ impl ShardReplication {
     /// committed metadata makes this replica the leader, or confirms it as the leader.
     pub(super) fn begin_to_lead(&mut self, replicas: &mut Replicas, slot: Slot) {
         replicas.answer_committed(slot);
-        if replicas.core.partitions[slot].in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
+        if replicas.partitions[slot].in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
             arm_lag_check(&mut self.core);
             self.maybe_expand_isr(replicas, slot);
-        } else if replicas.core.partitions[slot].owes_confirmation() {
+        } else if replicas.partitions[slot].owes_confirmation() {
             self.maybe_expand_isr(replicas, slot);
         }
     }
 
     /// Ends this replica's work as leader: fails pending produce requests, wakes pending fetch requests, and ends the
     /// followers' subscriptions.
-    fn end_role(&mut self, replicas: &mut Replicas, slot: Slot) {
-        replicas.core.refuse_waiters(slot);
-        replicas.core.wake_watchers(slot);
+    fn end_role(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
+        replicas.refuse_waiters(slot);
+        replicas.wake_watchers(slot);
         self.leading.end_subscriptions(&mut self.core, slot, Refusal::NotLeader);
     }
 
@@ -188,10 +189,10 @@ impl ShardReplication {
     /// final checkpoint must contain all of it. If the partition is still unassigned after the restart, its log is
     /// removed then.
     pub fn unassign(&mut self, replicas: &mut Replicas, id: PartitionId) {
-        if replicas.core.is_stopping {
+        if replicas.is_stopping {
             return;
         }
-        let Some(slot) = replicas.core.storage.slot(id) else { return };
+        let Some(slot) = replicas.storage.slot(id) else { return };
         self.following.unfollow(&mut self.core, &mut self.repairs, slot);
         self.end_role(replicas, slot);
         self.candidacies.end(&mut self.core, replicas, slot);
@@ -202,14 +203,14 @@ impl ShardReplication {
     }
 
     /// Records on disk that a new leader has joined its epoch (rule R36).
-    fn join_as_leader(&mut self, replicas: &mut Replicas, slot: Slot) {
-        let partition = &mut replicas.core.partitions[slot];
+    fn join_as_leader(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
+        let partition = &mut replicas.partitions[slot];
         let is_needed = partition.compares && partition.log_end() > Offset::ZERO;
         let Some(epoch) = partition.leads().filter(|_| is_needed) else { return };
         if partition.durability() == Durability::Replicated {
             return partition.join(epoch);
         }
-        if let Some(marker) = replicas.core.storage.mark_joined(self.core.now, slot, epoch) {
+        if let Some(marker) = replicas.storage.mark_joined(self.core.now, slot, epoch) {
             partition.join_as_leader(marker.0);
             self.core.after_flush.insert((marker, slot));
         } else if partition.quorum.is_some() {
@@ -218,8 +219,8 @@ impl ShardReplication {
         }
     }
 
-    pub(super) fn retry_join(&mut self, replicas: &mut Replicas, slot: Slot) {
-        match replicas.core.partitions.get(slot) {
+    pub(super) fn retry_join(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
+        match replicas.partitions.get(slot) {
             Some(partition) if partition.is_leader() => self.join_as_leader(replicas, slot),
             _ => self.following.schedule_ack(slot),
         }
@@ -230,7 +231,7 @@ impl ShardReplication {
             && marker <= upto
         {
             self.core.after_flush.pop_first();
-            match replicas.core.partitions.get_mut(slot) {
+            match replicas.partitions.get_mut(slot) {
                 Some(partition) if partition.is_leader() => {
                     partition.on_join_flushed(upto.0);
                     replicas.answer_committed(slot);

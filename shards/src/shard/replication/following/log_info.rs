@@ -11,7 +11,7 @@ use crate::log::journal::Marker;
 use crate::mail::Durability;
 use crate::marks::{self, RareBranch};
 use crate::partition::trust::TrustTransition;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 use crate::stream::{Ack, Handle, LeaderOffsets, RepairMessage};
 
 impl Following {
@@ -26,7 +26,7 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &Repairs,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
     ) {
         self.followed.entry(slot).and_modify(|followed| followed.owes_log_info = true);
@@ -37,7 +37,7 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &Repairs,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
     ) {
         if let Some(subscription) = self.subscription(slot)
@@ -51,12 +51,12 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &Repairs,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         (conn, handle): (ConnId, Handle),
     ) {
         self.followed.entry(slot).and_modify(|followed| followed.owes_log_info = false);
-        let mut log_info = replicas.core.log_info(slot);
+        let mut log_info = replicas.log_info(slot);
         log_info.is_stale |= repairs.misses_tombstones(slot);
         log_info.relinquished_end.take_if(|_| !core.peer_supports(conn, |peer| peer.supports_veto));
         if core.peer_supports(conn, |peer| peer.repairs)
@@ -70,7 +70,7 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &mut Repairs,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         (conn, handle): (ConnId, Handle),
         leader_offsets: LeaderOffsets,
@@ -85,9 +85,9 @@ impl Following {
         ) {
             return;
         }
-        let removal = &mut replicas.core.partitions[slot].removal;
+        let removal = &mut replicas.partitions[slot].removal;
         removal.removable = removal.removable.max(leader_offsets.removable);
-        replicas.core.storage.on_removable(slot);
+        replicas.storage.on_removable(slot);
         if let Some(followed) = self.followed.get_mut(&slot) {
             followed.epoch_start = Some(leader_offsets.epoch_start);
         }
@@ -98,15 +98,15 @@ impl Following {
     pub(super) fn progress(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         handle: Handle,
     ) -> Option<Ack> {
-        let (partition, followed) = (replicas.core.partitions.get_mut(slot)?, self.followed.get_mut(&slot)?);
-        let (ends, log_start) = (partition.ends(), replicas.core.storage.flushed_start(slot));
+        let (partition, followed) = (replicas.partitions.get_mut(slot)?, self.followed.get_mut(&slot)?);
+        let (ends, log_start) = (partition.ends(), replicas.storage.flushed_start(slot));
         let mut flushed_end = ends.flushed;
         if log_start < partition.log_start() {
-            core.after_flush.insert((replicas.core.storage.last_marker(), slot));
+            core.after_flush.insert((replicas.storage.last_marker(), slot));
             // An emptied log has only its new start to show for its end.
             if flushed_end == partition.log_start() {
                 flushed_end = log_start;
@@ -137,13 +137,12 @@ impl Following {
                 partition.join(epoch);
                 // A full disk must not hold up a partition whose whole ISR has every committed record.
                 followed.join = replicas
-                    .core
                     .storage
                     .mark_joined(core.now, slot, epoch)
                     .or((!has_quorum).then_some(Marker(0)));
             }
             match followed.join {
-                Some(marker) if replicas.core.storage.is_flushed(marker) => {}
+                Some(marker) if replicas.storage.is_flushed(marker) => {}
                 join => {
                     core.after_flush.extend(join.map(|marker| (marker, slot)));
                     if join.is_none() {
@@ -159,7 +158,7 @@ impl Following {
             && followed.is_accepted
             && reached >= followed.committed.max(followed.epoch_start.unwrap_or_default())
         {
-            replicas.core.change_trust(slot, TrustTransition::CaughtUp);
+            replicas.change_trust(slot, TrustTransition::CaughtUp);
         }
         Some(Ack { handle, log_start, log_end: ends.log, flushed_end })
     }

@@ -27,7 +27,7 @@ use crate::log::journal::Marker;
 use crate::mail::ReadEnds;
 use crate::partition::Partition;
 use crate::partition::follower::Follower;
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 use crate::stream::{FromFollower, Handle, Hello, Subscribe};
 
 /// How many times in a row a follower may resubscribe without backoff, for example after truncating its log. The count
@@ -103,19 +103,19 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &mut Repairs,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
     ) {
         let remembered = self.followed.get(&slot).map(|followed| followed.link);
         self.unfollow(core, repairs, slot);
-        let Some(&Follower { leader, .. }) = replicas.core.partitions.get(slot).and_then(Partition::follower)
+        let Some(&Follower { leader, .. }) = replicas.partitions.get(slot).and_then(Partition::follower)
         else {
             return;
         };
-        if replicas.core.is_stopping {
+        if replicas.is_stopping {
             return;
         }
-        let link = remembered.filter(|(node, _)| *node == leader).unwrap_or((leader, replicas.core.shard));
+        let link = remembered.filter(|(node, _)| *node == leader).unwrap_or((leader, replicas.shard));
         self.follow_over(slot, link);
     }
 
@@ -172,9 +172,9 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &Repairs,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
     ) -> Option<ConnId> {
-        if replicas.core.is_stopping {
+        if replicas.is_stopping {
             self.links.drop_tasks();
         }
         loop {
@@ -193,12 +193,12 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &Repairs,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         id: LeaderLinkId,
         conn: ConnId,
         slot: Slot,
     ) {
-        let Some(partition) = replicas.core.partitions.get(slot) else { return };
+        let Some(partition) = replicas.partitions.get(slot) else { return };
         let Some(follower) = partition.follower() else { return };
         let (offset, last_epoch) = partition.position();
         let (partition, leader_epoch) = (partition.id, follower.epoch);

@@ -13,7 +13,7 @@ use crate::log::Slot;
 use crate::mail::{Durability, ReadEnds};
 use crate::marks::{self, RareBranch};
 use crate::partition::follower::{Follower, Truncation};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::{FromFollower, Handle, Refusal};
 
 /// The minimum backoff exponent after the leader answers [`Refusal::Unavailable`]. That state tends to last, so even
@@ -38,8 +38,7 @@ impl Following {
         ends: ReadEnds,
     ) {
         if let Some(slot) = self.asked(conn, handle)
-            && let Some(&Follower { epoch, .. }) =
-                replicas.core.partitions.get(slot).and_then(|it| it.follower())
+            && let Some(&Follower { epoch, .. }) = replicas.partitions.get(slot).and_then(|it| it.follower())
         {
             self.apply_leader_watermarks(core, replicas, slot, epoch, ends);
         }
@@ -49,13 +48,13 @@ impl Following {
     /// and this shard must follow the partition in leader epoch `epoch`. Otherwise returns `None`.
     pub fn subscribed(
         &self,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         conn: ConnId,
         handle: Handle,
         epoch: LeaderEpoch,
     ) -> Option<Slot> {
         let slot = self.asked(conn, handle)?;
-        let follower = replicas.core.partitions.get(slot)?.follower()?;
+        let follower = replicas.partitions.get(slot)?.follower()?;
         (follower.epoch == epoch).then_some(slot)
     }
 
@@ -70,7 +69,7 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &mut Repairs,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         reason: Refusal,
     ) {
@@ -97,7 +96,7 @@ impl Following {
                 self.links.add(next, slot, wait.map(|wait| core.now + wait));
             }
             Refusal::OutOfRange { start, end } => {
-                let partition = &replicas.core.partitions[slot];
+                let partition = &replicas.partitions[slot];
                 let truncation = partition.truncation_for_range(start, end);
                 self.truncate(core, repairs, replicas, slot, truncation);
             }
@@ -121,14 +120,14 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &mut Repairs,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         truncation: Truncation,
     ) {
-        let partition = &replicas.core.partitions[slot];
+        let partition = &replicas.partitions[slot];
         let (end, high_watermark) = (partition.log_end(), partition.high_watermark());
         let Some(&Follower { epoch, in_sync: is_in_sync, .. }) = partition.follower() else { return };
-        let name = replicas.core.named(partition.id).to_string();
+        let name = replicas.named(partition.id).to_string();
         let (Truncation::Cut { end: kept } | Truncation::Anew { start: kept }) = truncation;
         if try_veto(core, replicas, slot, kept) || !repairs.may_truncate(core, replicas, slot, kept, epoch) {
             return self.resubscribe(core, slot, false);
@@ -183,12 +182,12 @@ impl Following {
         epoch: LeaderEpoch,
         ends: ReadEnds,
     ) {
-        let Some(partition) = replicas.core.partitions.get_mut(slot) else { return };
+        let Some(partition) = replicas.partitions.get_mut(slot) else { return };
         let learnt = partition.learn(epoch, ends);
         if let Some(start) = learnt.start
-            && replicas.core.storage.advance_start(core.now, slot, start).is_ok()
+            && replicas.storage.advance_start(core.now, slot, start).is_ok()
         {
-            replicas.core.partitions[slot].start_at(start);
+            replicas.partitions[slot].start_at(start);
             self.schedule_ack(slot);
         }
         if learnt.moved {
@@ -215,8 +214,8 @@ impl Following {
                 }
                 Err(error) => {
                     core.counters.misfits += 1;
-                    let partition = replicas.core.partitions.get(slot).map(|p| p.id).unwrap_or_default();
-                    let name = replicas.core.named(partition);
+                    let partition = replicas.partitions.get(slot).map(|p| p.id).unwrap_or_default();
+                    let name = replicas.named(partition);
                     tracing::warn!(
                         "{name}: refusing records from the leader and fetching them again: {error}"
                     );
@@ -232,9 +231,9 @@ impl Following {
             followed.tries = 0;
         }
         self.apply_leader_watermarks(core, replicas, slot, epoch, ends);
-        if replicas.core.partitions.get(slot).is_some_and(|p| p.durability() == Durability::Replicated) {
-            if replicas.pacing.must_throttle_leader(&replicas.core, slot) {
-                core.after_flush.insert((replicas.core.storage.last_marker(), slot));
+        if replicas.partitions.get(slot).is_some_and(|p| p.durability() == Durability::Replicated) {
+            if replicas.pacing.must_throttle_leader(replicas, slot) {
+                core.after_flush.insert((replicas.storage.last_marker(), slot));
             } else {
                 self.schedule_ack(slot);
             }
@@ -267,7 +266,7 @@ impl Following {
         }
     }
 
-    pub fn send_acks(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas) {
+    pub fn send_acks(&mut self, core: &mut ReplicationCore, replicas: &mut ReplicaCore) {
         let mut acks = std::mem::take(&mut self.acks);
         for slot in acks.drain(..) {
             let Some(followed) = self.followed.get_mut(&slot) else { continue };

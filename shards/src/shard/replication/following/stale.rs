@@ -8,7 +8,7 @@ use super::{Following, unsubscribe};
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 use crate::stream::Handle;
 
 impl Following {
@@ -18,12 +18,12 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &mut Repairs,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         (conn, handle): (ConnId, Handle),
         removed: Offset,
     ) -> bool {
-        let partition = &mut replicas.core.partitions[slot];
+        let partition = &mut replicas.partitions[slot];
         let (start, end) = (partition.log_start(), partition.log_end());
         // The log holds records whose tombstones and markers it would never get.
         let misses_tombstones = start < end && end < removed && partition.removal.applied < removed;
@@ -35,13 +35,13 @@ impl Following {
                 self.checkpoint_tombstone_removal(replicas, slot);
             }
         }
-        replicas.core.partitions[slot].removal.on_removed(removed);
+        replicas.partitions[slot].removal.on_removed(removed);
         let at_once = if misses_tombstones && !core.peer_supports(conn, |peer| peer.supports_veto) {
             empty_stale_log(core, replicas, slot, removed)
         } else if repairs.set_misses_tombstones(core, slot, misses_tombstones) {
             if misses_tombstones {
                 marks::reach(RareBranch::LogEndsStale);
-                let name = replicas.core.named(replicas.core.partitions[slot].id);
+                let name = replicas.named(replicas.partitions[slot].id);
                 core.log_event(LogLineKind::Emptied, format_args!(
                     "{name}: copying the log anew, which ends at {end}: the leader may have removed tombstones up to {removed}"
                 ));
@@ -59,15 +59,15 @@ impl Following {
     }
 
     /// Has the follower take no records until a checkpoint says which tombstones they lack.
-    fn checkpoint_tombstone_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
+    fn checkpoint_tombstone_removal(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
         marks::reach(RareBranch::CopyLacksTombstones);
-        self.removal_checkpoints.insert(slot, replicas.core.storage.checkpoint_soon());
+        self.removal_checkpoints.insert(slot, replicas.storage.checkpoint_soon());
     }
 
-    pub fn awaits_removal_checkpoint(&self, replicas: &Replicas, slot: Slot) -> bool {
+    pub fn awaits_removal_checkpoint(&self, replicas: &ReplicaCore, slot: Slot) -> bool {
         self.removal_checkpoints
             .get(&slot)
-            .is_some_and(|&checkpoint| !replicas.core.storage.has_checkpoint(checkpoint))
+            .is_some_and(|&checkpoint| !replicas.storage.has_checkpoint(checkpoint))
     }
 
     pub fn forget_removal_checkpoint(&mut self, slot: Slot) {
@@ -80,17 +80,17 @@ impl Following {
         &mut self,
         core: &mut ReplicationCore,
         repairs: &mut Repairs,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
     ) -> bool {
         // A crash before the next checkpoint leaves the log empty.
         if !ensure_marked_suspect(core, replicas, slot)
-            || !replicas.core.storage.invalidate_journal_entries(core.now, slot)
+            || !replicas.storage.invalidate_journal_entries(core.now, slot)
         {
             return false;
         }
         marks::reach(RareBranch::StaleLogResumes);
-        let removal = &mut replicas.core.partitions[slot].removal;
+        let removal = &mut replicas.partitions[slot].removal;
         removal.on_applied(removal.removed);
         self.checkpoint_tombstone_removal(replicas, slot);
         repairs.set_misses_tombstones(core, slot, false);
@@ -102,13 +102,18 @@ impl Following {
 }
 
 /// Empties a stale log whose leader is too old to wait for its recopying. Returns whether it did.
-fn empty_stale_log(core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot, removed: Offset) -> bool {
-    let partition = &replicas.core.partitions[slot];
+fn empty_stale_log(
+    core: &mut ReplicationCore,
+    replicas: &mut ReplicaCore,
+    slot: Slot,
+    removed: Offset,
+) -> bool {
+    let partition = &replicas.partitions[slot];
     let (id, start, end) = (partition.id, partition.log_start(), partition.log_end());
     if !ensure_marked_suspect(core, replicas, slot) || !cut(core, replicas, slot, start) {
         return false;
     }
-    let name = replicas.core.named(id);
+    let name = replicas.named(id);
     core.log_event(LogLineKind::Emptied, format_args!(
         "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {removed}"
     ));

@@ -38,7 +38,7 @@ use crate::observation::{self, micros};
 use crate::partition::isr::Ends;
 use crate::partition::leader::SubscribeOutcome;
 use crate::partition::{Member as Subscriber, Partition};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 use crate::stats::{FollowerStats, Latencies};
 use crate::stream::{Ack, FromLeader, Handle, Refusal, ReplicaLogInfo, StreamError, Subscribe};
 use crate::time::Instant;
@@ -290,13 +290,13 @@ impl Leading {
     }
 
     /// Lets the subscriptions that wait at a hole read again.
-    pub fn resume_held(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub fn resume_held(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
         for (Subscriber { conn, handle, .. }, _) in self.log_infos(slot).collect::<Vec<_>>() {
             if let Some(sub) =
                 self.outbound.get_mut(&conn).and_then(|out| out.subs.get_mut(&handle)).filter(|s| s.is_held)
             {
                 (sub.is_held, sub.is_busy) = (false, false);
-                replicas.core.notify_followers(slot);
+                replicas.notify_followers(slot);
             }
         }
     }
@@ -305,7 +305,7 @@ impl Leading {
     pub fn admit(
         &self,
         core: &mut ReplicationCore,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         conn: ConnId,
         asked: &Subscribe,
     ) -> Result<Option<Slot>, StreamError> {
@@ -314,16 +314,16 @@ impl Leading {
             return Err(StreamError::Impossible("a subscription handle that is already in use"));
         }
         core.counters.subscriptions += 1;
-        let reason = match replicas.core.slot(asked.partition) {
+        let reason = match replicas.slot(asked.partition) {
             None => {
-                let owner = replicas.core.topics.as_ref().and_then(|topics| topics.owner(asked.partition));
-                match owner.filter(|&owner| owner != replicas.core.shard) {
+                let owner = replicas.topics.as_ref().and_then(|topics| topics.owner(asked.partition));
+                match owner.filter(|&owner| owner != replicas.shard) {
                     Some(shard) => Refusal::Moved { shard },
                     None => Refusal::NotLeader,
                 }
             }
-            Some(slot) if self.frozen == Some(slot) => Refusal::Moved { shard: replicas.core.shard },
-            Some(_) if replicas.core.is_stopping || replicas.core.is_lease_over() => Refusal::Unavailable,
+            Some(slot) if self.frozen == Some(slot) => Refusal::Moved { shard: replicas.shard },
+            Some(_) if replicas.is_stopping || replicas.is_lease_over() => Refusal::Unavailable,
             Some(slot) => return Ok(Some(slot)),
         };
         core.refuse(conn, asked.handle, reason);
@@ -334,7 +334,7 @@ impl Leading {
     pub fn subscribe(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         conn: ConnId,
         asked: &Subscribe,
@@ -343,7 +343,7 @@ impl Leading {
         assert_ne!(self.frozen, Some(slot), "a replica that leaves the shard takes no subscription");
         let StreamPeer { node, epoch: registration, .. } = self.outbound[&conn].peer;
         let handle = asked.handle;
-        let partition = &mut replicas.core.partitions[slot];
+        let partition = &mut replicas.partitions[slot];
         match partition.follow(node, registration, asked) {
             SubscribeOutcome::Accepted { epoch } => {
                 let ends = partition.read_ends();
@@ -378,11 +378,11 @@ impl Leading {
                 if let Some(encoder) = core.streams.encoder_for(conn) {
                     encoder.from_leader(FromLeader::Accepted { handle, leader_epoch: epoch, ends });
                 }
-                replicas.core.notify_followers(slot);
+                replicas.notify_followers(slot);
                 return true;
             }
             SubscribeOutcome::Diverging { epoch, end } => {
-                let name = replicas.core.named(asked.partition);
+                let name = replicas.named(asked.partition);
                 core.log_event(LogLineKind::FollowerDiverged, format_args!(
                     "{name}: the log of node {node} diverges at or before offset {end}, where leader epoch {epoch} ends"
                 ));
@@ -425,10 +425,10 @@ impl Leading {
     pub fn unsubscribe_removed_replicas(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
     ) {
-        let Some(in_sync) = replicas.core.partitions.get(slot).and_then(Partition::in_sync) else { return };
+        let Some(in_sync) = replicas.partitions.get(slot).and_then(Partition::in_sync) else { return };
         let subscribers = self.subscribers.get(&slot).into_iter().flatten();
         let strangers: Vec<Subscriber> =
             subscribers.filter(|s| !in_sync.is_replica(s.node)).copied().collect();
@@ -442,7 +442,7 @@ impl Leading {
     pub fn on_ack(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         conn: ConnId,
         ack: Ack,
     ) -> Result<Option<FollowerProgress>, StreamError> {
@@ -455,13 +455,13 @@ impl Leading {
             return Err(StreamError::Impossible("an acknowledgement of records that were not sent"));
         }
         let ends = Ends { log: ack.log_end, flushed: ack.flushed_end };
-        let partition = &mut replicas.core.partitions[sub.slot];
+        let partition = &mut replicas.partitions[sub.slot];
         partition.on_follower_progress(core.now, node, registration, ends, ack.log_start);
         let is_in_sync = partition.in_sync().is_some_and(|in_sync| in_sync.counts(node));
         let owes_confirmation = partition.owes_confirmation();
         let waits_for_flushes = partition.durability() == Durability::Fsync;
         let safe = if waits_for_flushes { ack.flushed_end } else { ack.log_end };
-        replicas.core.tracer.on_acked(core.now, sub.slot, node, safe);
+        replicas.tracer.on_acked(core.now, sub.slot, node, safe);
         if let Some((_, _, sent)) = out
             .latency_sample
             .take_if(|(latency_sample, end, _)| *latency_sample == ack.handle && *end <= safe)
@@ -477,7 +477,7 @@ impl Leading {
     }
 
     /// Returns the flow-control state and the lag of each stream on which this shard leads partitions.
-    pub fn observe(&self, now: Instant, replicas: &Replicas) -> Vec<observation::Stream> {
+    pub fn observe(&self, now: Instant, replicas: &ReplicaCore) -> Vec<observation::Stream> {
         let mut streams = Vec::new();
         for out in self.outbound.values() {
             let mut seen = observation::Stream {
@@ -489,7 +489,7 @@ impl Leading {
                 ..observation::Stream::default()
             };
             let lag_of = |sub: &FollowerSubscription| {
-                let partition = replicas.core.partitions.get(sub.slot)?;
+                let partition = replicas.partitions.get(sub.slot)?;
                 partition.in_sync()?.followers(now, partition.log_end()).find(|lag| lag.node == out.peer.node)
             };
             for lag in out.subs.values().filter_map(lag_of) {
@@ -505,9 +505,9 @@ impl Leading {
     }
 
     /// Returns the lag and acknowledgement latencies of each node that follows a partition led by this shard.
-    pub fn follower_stats(&self, now: Instant, replicas: &Replicas) -> Vec<FollowerStats> {
+    pub fn follower_stats(&self, now: Instant, replicas: &ReplicaCore) -> Vec<FollowerStats> {
         let mut followers: LiteMap<NodeId, FollowerStats> = LiteMap::new();
-        for partition in replicas.core.partitions.iter() {
+        for partition in replicas.partitions.iter() {
             let Some(in_sync) = partition.in_sync() else { continue };
             for lag in in_sync.followers(now, partition.log_end()) {
                 let of_node = followers.entry(lag.node).or_default();

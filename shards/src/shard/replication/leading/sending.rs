@@ -16,7 +16,7 @@ use crate::log::Slot;
 use crate::log::storage::budgets::SharedRateLimiter;
 use crate::log::storage::{ReadFault, ReadLookup, ReadRequest};
 use crate::partition::Partition;
-use crate::shard::replicas::{Replicas, StreamRead};
+use crate::shard::replicas::{ReplicaCore, Replicas, StreamRead};
 use crate::stream::{FromLeader, Handle, Refusal};
 
 impl Leading {
@@ -40,10 +40,10 @@ impl Leading {
 
     /// Schedules sends to the followers of each changed partition. The high watermark and log start offset travel with
     /// the records. A follower that needs no records gets these offsets in a separate, delayed message.
-    pub fn schedule_changed(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas) {
-        let mut changed = std::mem::take(&mut replicas.core.changed);
+    pub fn schedule_changed(&mut self, core: &mut ReplicationCore, replicas: &mut ReplicaCore) {
+        let mut changed = std::mem::take(&mut replicas.changed);
         for slot in changed.drain(..) {
-            let Some(partition) = replicas.core.partitions.get(slot) else { continue };
+            let Some(partition) = replicas.partitions.get(slot) else { continue };
             let Some(in_sync) = partition.in_sync() else { continue };
             let (end, ends) = (partition.log_end(), partition.read_ends());
             let subscribers = self.subscribers.get(&slot).into_iter().flatten();
@@ -64,18 +64,18 @@ impl Leading {
             }
         }
         // The emptied vector is kept, so that none is allocated next time.
-        replicas.core.changed = changed;
+        replicas.changed = changed;
     }
 
     /// Sends the high watermark and log start offset to followers that have outdated values and need no records. A
     /// timer calls this after `watermark_delay`, because these offsets normally travel with records.
-    pub fn send_watermarks(&mut self, core: &mut ReplicationCore, replicas: &Replicas) {
+    pub fn send_watermarks(&mut self, core: &mut ReplicationCore, replicas: &ReplicaCore) {
         while let Some(conn) = self.watermarks_owed.pop_first() {
             let (Some(out), Some(stream)) = (self.outbound.get_mut(&conn), core.streams.get_mut(conn)) else {
                 continue;
             };
             for (&handle, sub) in &mut out.subs {
-                let Some(partition) = replicas.core.partitions.get(sub.slot) else { continue };
+                let Some(partition) = replicas.partitions.get(sub.slot) else { continue };
                 let ends = partition.read_ends();
                 if sub.sent_ends != ends && sub.next >= partition.log_end() {
                     sub.sent_ends = ends;
@@ -122,14 +122,12 @@ impl Leading {
             };
             let Some(sub) = out.subs.get_mut(&handle) else { continue };
             sub.is_busy = false;
-            let Some(partition) = replicas.core.partitions.get(sub.slot) else { continue };
+            let Some(partition) = replicas.partitions.get(sub.slot) else { continue };
             if sub.next < partition.log_start() {
                 self.unsubscribe_below_log_start(core, conn, handle, partition);
                 continue;
             }
-            if catches_up
-                && replicas.full_followers.lacks_room_for(&replicas.core, out.peer.node, partition.id)
-            {
+            if catches_up && replicas.full_followers.lacks_room_for(replicas, out.peer.node, partition.id) {
                 // The log start lets the follower free space.
                 let ends = partition.read_ends();
                 if std::mem::replace(&mut sub.sent_ends, ends).log_start != ends.log_start
@@ -173,13 +171,13 @@ impl Leading {
                 is_urgent: sub.urgency.is_urgent(),
             };
             let slot = sub.slot;
-            if replicas.core.storage.read_recent(slot, wanted, &mut self.batches) {
+            if replicas.storage.read_recent(slot, wanted, &mut self.batches) {
                 let batches = std::mem::take(&mut self.batches);
                 self.send_records(core, replicas, conn, handle, catches_up, batches);
                 continue;
             }
-            match replicas.core.storage.read_for_replica(core.now, slot, wanted, replicas.reads.next_ticket())
-            {
+            let ticket = replicas.reads.next_ticket();
+            match replicas.storage.read_for_replica(core.now, slot, wanted, ticket) {
                 ReadLookup::Nothing => {}
                 ReadLookup::Memory(parts) => {
                     self.send_records(core, replicas, conn, handle, catches_up, parts)
@@ -214,7 +212,7 @@ impl Leading {
     fn send_records(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         conn: ConnId,
         handle: Handle,
         catches_up: bool,
@@ -226,13 +224,13 @@ impl Leading {
         let stream = core.streams.get_mut(conn).expect("both sides of a stream are forgotten together");
         let (node, stats) = (out.peer.node, &mut core.counters);
         let Some(sub) = out.subs.get_mut(&handle) else { return };
-        let Some(partition) = replicas.core.partitions.get(sub.slot) else { return };
+        let Some(partition) = replicas.partitions.get(sub.slot) else { return };
         if read_bytes > COPIED_BYTES_MAX as usize {
             // The follower would close the stream, which other partitions share. The subscription gets no further turn.
             sub.is_busy = true;
             let (id, offset) = (partition.id, sub.next);
             tracing::error!(
-                partition = %replicas.core.named(id), %offset, %node,
+                partition = %replicas.named(id), %offset, %node,
                 "a batch is too large to replicate; cancel the reassignment, or delete the records up to this batch and \
                  reassign again"
             );
@@ -240,7 +238,7 @@ impl Leading {
         }
         let Some((mut parts, next)) = without_gaps(partition, sub.next, batches) else {
             let (id, offset) = (partition.id, sub.next);
-            tracing::error!(partition = %replicas.core.named(id), %offset, "a read of the log returned invalid batches");
+            tracing::error!(partition = %replicas.named(id), %offset, "a read of the log returned invalid batches");
             return;
         };
         if parts.is_empty() {
@@ -268,7 +266,7 @@ impl Leading {
         let counts = partition.in_sync().is_some_and(|in_sync| in_sync.counts(node));
         if counts {
             out.latency_sample.get_or_insert((handle, next, core.now));
-            replicas.core.tracer.on_sent(core.now, sub.slot, node, next);
+            replicas.tracer.on_sent(core.now, sub.slot, node, next);
         }
         if next < partition.log_end() && !std::mem::replace(&mut sub.is_busy, true) {
             (if counts { &mut out.ready } else { &mut out.behind }).push_back(handle);
@@ -283,7 +281,7 @@ impl Leading {
     pub fn on_stream_read(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         read: StreamRead,
         result: Result<Vec<Bytes>, ReadFault>,
     ) -> Option<Slot> {
@@ -297,18 +295,13 @@ impl Leading {
         // The follower may have what another hole lacks, and only a subscriber is asked.
         sub.is_held = sub.log_info.is_some()
             && matches!(result, Err(ReadFault::Hole { .. }))
-            && replicas
-                .core
-                .storage
-                .damage(slot)
-                .and_then(|d| d.hole_from(from))
-                .is_some_and(|h| h.start <= from);
+            && replicas.storage.damage(slot).and_then(|d| d.hole_from(from)).is_some_and(|h| h.start <= from);
         sub.is_busy = sub.is_held;
         if sub.is_held {
             return Some(slot);
         }
         if let Some(partition) =
-            replicas.core.partitions.get(slot).filter(|partition| from < partition.log_start())
+            replicas.partitions.get(slot).filter(|partition| from < partition.log_start())
         {
             self.unsubscribe_below_log_start(core, conn, handle, partition);
             return None;
@@ -319,10 +312,10 @@ impl Leading {
             }
             // The follower subscribes again after a delay, and gets what the log holds at that time.
             nothing => {
-                if let (Some(partition), Err(failed)) = (replicas.core.partitions.get(slot), &nothing)
+                if let (Some(partition), Err(failed)) = (replicas.partitions.get(slot), &nothing)
                     && !matches!(failed, ReadFault::Hole { .. })
                 {
-                    let partition = replicas.core.named(partition.id);
+                    let partition = replicas.named(partition.id);
                     tracing::error!(%partition, %failed, "the log could not be read for a follower");
                 }
                 self.end_subscription(conn, handle);

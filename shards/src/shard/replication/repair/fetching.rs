@@ -12,7 +12,7 @@ use crate::batch;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
-use crate::shard::replicas::{RepairRead, Replicas};
+use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 use crate::sort;
 use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage, ReplicaLogInfo};
 
@@ -53,7 +53,7 @@ impl Repairs {
         suppliers: Suppliers<'_>,
     ) -> Option<MissingRange> {
         let Suppliers { leader, leading, candidacies } = suppliers;
-        let partition = replicas.core.partitions.get(slot)?;
+        let partition = replicas.partitions.get(slot)?;
         let is_best = candidacies.is_best(slot);
         let answers = candidacies.answers(slot).iter().filter(|_| is_best);
         let mut others: Vec<_> =
@@ -80,10 +80,10 @@ impl Repairs {
         self.ask_next(core, replicas)
     }
 
-    fn ask_next(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas) -> Option<MissingRange> {
+    fn ask_next(&mut self, core: &mut ReplicationCore, replicas: &mut ReplicaCore) -> Option<MissingRange> {
         let job = self.job.as_ref()?;
         let (slot, fetch) = (job.slot, job.fetch.as_ref()?);
-        let partition = replicas.core.partitions.get(slot)?;
+        let partition = replicas.partitions.get(slot)?;
         // A deleted key may come back with a stale log's records, so they are taken only if no other copy is left.
         let may_ask = fetch.covers_all_replicas || fetch.sources.len() > fetch.stale;
         let Some(&(conn, handle)) = fetch.sources.last().filter(|_| may_ask) else {
@@ -95,8 +95,7 @@ impl Repairs {
             if partition.config().log.compact { partition.decided_end().min(to) } else { Offset::ZERO };
         let forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten.max(unseen));
         let anchor = partition.epoch_of(to).filter(|_| to < partition.log_end());
-        let want =
-            RangeRequest { from, to, cleaned: replicas.core.storage.cleaned(slot).max(forgotten), anchor };
+        let want = RangeRequest { from, to, cleaned: replicas.storage.cleaned(slot).max(forgotten), anchor };
         match core.streams.encoder_for(conn) {
             Some(encoder) => {
                 encoder.repair(handle, RepairMessage::RangeRequest(want));
@@ -111,7 +110,7 @@ impl Repairs {
     pub fn on_range_timeout(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
     ) -> Option<MissingRange> {
         let job = self.job.as_mut()?;
         // The rest after a repair in vain spares the disk, which was idle during the wait.
@@ -126,11 +125,11 @@ impl Repairs {
     pub fn on_range_response(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         source: (ConnId, Handle),
         supply: RangeResponse,
     ) -> Option<MissingRange> {
-        let job = self.job.as_mut().filter(|job| replicas.core.partitions.get(job.slot).is_some())?;
+        let job = self.job.as_mut().filter(|job| replicas.partitions.get(job.slot).is_some())?;
         let is_asked = |fetch: &&mut RepairFetch| {
             fetch.sources.last() == Some(&source) && fetch.range.start == supply.from
         };
@@ -151,39 +150,39 @@ impl Repairs {
         while let Ok(header) = batch::parse_header(rest)
             && header.base().is_some_and(|base| base < fetch.range.end)
         {
-            replicas.core.partitions[job.slot].learn_epoch(&header);
+            replicas.partitions[job.slot].learn_epoch(&header);
             rest = rest.get(header.len as usize..).unwrap_or_default();
         }
         job.fetch = None;
         marks::reach(RareBranch::RepairSupplied);
         self.counts.fetched_bytes += supply.batches.len() as u64;
-        if let Err(error) = replicas.core.storage.supply(supply.batches) {
-            let name = replicas.core.named(replicas.core.partitions[job.slot].id);
+        if let Err(error) = replicas.storage.supply(supply.batches) {
+            let name = replicas.named(replicas.partitions[job.slot].id);
             tracing::warn!(
                 "{name}: refusing the batches from offset {} that a replica sent for a repair: {error}",
                 supply.from
             );
             job.is_given_up = true;
-            replicas.core.storage.cancel_rewrite();
+            replicas.storage.cancel_rewrite();
         }
         None
     }
 
     /// Ends the repair of a hole whose offsets before `start` turn out to be deleted.
-    fn take_as_deleted(&mut self, replicas: &mut Replicas, start: Offset) {
+    fn take_as_deleted(&mut self, replicas: &mut ReplicaCore, start: Offset) {
         let job = self.job.as_mut().expect("the caller found it");
         job.fetch = None;
-        job.is_given_up = start > replicas.core.partitions[job.slot].log_start()
-            && !replicas.core.adopt_peer_log_start(job.slot, start);
-        replicas.core.storage.cancel_rewrite();
+        job.is_given_up = start > replicas.partitions[job.slot].log_start()
+            && !replicas.adopt_peer_log_start(job.slot, start);
+        replicas.storage.cancel_rewrite();
     }
 
-    fn on_range_unavailable(&mut self, replicas: &mut Replicas) -> Option<MissingRange> {
+    fn on_range_unavailable(&mut self, replicas: &mut ReplicaCore) -> Option<MissingRange> {
         let job = self.job.as_mut().expect("the caller found it");
         let (slot, RepairFetch { range, covers_all_replicas, resumes, .. }) =
             (job.slot, job.fetch.take().expect("it asked"));
         // Reads get these offsets from the bucket once the log starts after them.
-        let uploaded = replicas.core.partitions[slot].tiered.as_ref().map(|tiered| tiered.end.min(range.end));
+        let uploaded = replicas.partitions[slot].tiered.as_ref().map(|tiered| tiered.end.min(range.end));
         if let Some(end) = uploaded.filter(|end| *end > range.start) {
             self.take_as_deleted(replicas, end);
             return None;
@@ -192,21 +191,20 @@ impl Repairs {
     }
 
     /// Ends the segment without the range, or with fillers for it if an operator has accepted its loss.
-    pub fn give_up(&mut self, replicas: &mut Replicas, missing: MissingRange) {
+    pub fn give_up(&mut self, replicas: &mut ReplicaCore, missing: MissingRange) {
         let MissingRange { slot, range, covers_all_replicas, resumes } = missing;
         let job = self.job.as_mut().expect("a job has asked for the range");
         assert_eq!(job.slot, slot, "the range is that of the segment in progress");
         assert!(job.fetch.is_none(), "no replica is still being asked");
-        let partition = &replicas.core.partitions[slot];
-        let is_start_unknown =
-            replicas.core.storage.damage(slot).is_some_and(|damage| damage.is_start_unknown);
+        let partition = &replicas.partitions[slot];
+        let is_start_unknown = replicas.storage.damage(slot).is_some_and(|damage| damage.is_start_unknown);
         let repair = self.all.get_mut(&slot);
         if covers_all_replicas && is_start_unknown && range.start == partition.log_start() {
             return self.take_as_deleted(replicas, resumes);
         }
         // Only the elected replica gives records up. The others then copy that from it.
         if repair.as_ref().is_some_and(|repair| repair.accepts_loss()) && partition.follower().is_none() {
-            let name = replicas.core.named(partition.id);
+            let name = replicas.named(partition.id);
             tracing::error!(
                 "{name}: giving up the offsets {} to {}, as an operator asked",
                 range.start,
@@ -217,27 +215,21 @@ impl Repairs {
         }
         repair.into_iter().filter(|_| covers_all_replicas).for_each(|repair| repair.on_no_source());
         job.is_given_up = true;
-        replicas.core.storage.cancel_rewrite();
+        replicas.storage.cancel_rewrite();
     }
 }
 
 /// Supplies batches without records for `range`.
-pub(super) fn supply_empty_batches(replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
-    let (partition, mut fillers) = (&replicas.core.partitions[slot], Vec::new());
+pub(super) fn supply_empty_batches(replicas: &mut ReplicaCore, slot: Slot, range: Range<Offset>) {
+    let (partition, mut fillers) = (&replicas.partitions[slot], Vec::new());
     let epoch = partition.epoch_of(range.end).unwrap_or_default();
     fill(partition, range.start, range.end, epoch, &mut fillers);
-    if replicas.core.storage.supply(fillers.concat().into()).is_err() {
-        replicas.core.storage.cancel_rewrite();
+    if replicas.storage.supply(fillers.concat().into()).is_err() {
+        replicas.storage.cancel_rewrite();
     }
 }
 
 fn read_aside(replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
-    let log_end = replicas.core.partitions[slot].log_end();
-    replicas.reads.read_for_repair(
-        &mut replicas.core,
-        slot,
-        range.start..log_end,
-        SUPPLY_BYTES,
-        RepairRead::Aside(range.start),
-    );
+    let log_end = replicas.partitions[slot].log_end();
+    replicas.read_for_repair(slot, range.start..log_end, SUPPLY_BYTES, RepairRead::Aside(range.start));
 }

@@ -31,7 +31,7 @@ use crate::partition::repair::{
     LogCondition, PASS_WAIT_MIN, RepairSource, RepairStep, Repairability, ReplicaRepair, RewriteOutcome,
 };
 use crate::repair::RepairStats;
-use crate::shard::replicas::{RepairRead, Replicas};
+use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 use crate::stream::Handle;
 use crate::time::Instant;
 
@@ -92,12 +92,12 @@ pub(super) enum RepairProgress {
 impl Suppliers<'_> {
     /// Returns the end of the longest follower of a stale leader, if that lies in a hole. Such a leader fills no hole, so
     /// no follower would ever enter the ISR and take the lead.
-    pub fn stuck_followers_end(self, replicas: &Replicas, slot: Slot) -> Option<Offset> {
+    pub fn stuck_followers_end(self, replicas: &ReplicaCore, slot: Slot) -> Option<Offset> {
         let end = self.leading.log_infos(slot).map(|(_, log)| log.log_end).max()?;
-        let is_stuck = replicas.core.has_lost_tombstones(slot, Offset::ZERO)
+        let is_stuck = replicas.has_lost_tombstones(slot, Offset::ZERO)
             && self.candidacies.assignment(slot)?.isr.len() == 1
             && self.leading.log_infos(slot).count() == self.candidacies.others(slot).count()
-            && replicas.core.holes(slot).iter().any(|hole| hole.contains(&end));
+            && replicas.holes(slot).iter().any(|hole| hole.contains(&end));
         is_stuck.then_some(end)
     }
 }
@@ -108,13 +108,13 @@ impl RepairJob {
     }
 }
 
-fn facts(replicas: &Replicas, slot: Slot, source: RepairSource) -> LogCondition<'_> {
-    let partition = &replicas.core.partitions[slot];
+fn facts(replicas: &ReplicaCore, slot: Slot, source: RepairSource) -> LogCondition<'_> {
+    let partition = &replicas.partitions[slot];
     LogCondition {
         offsets: partition.log_start()..partition.log_end(),
-        holes: replicas.core.holes(slot),
+        holes: replicas.holes(slot),
         derived_end: partition.derived_end(),
-        cleaned: replicas.core.storage.cleaned(slot),
+        cleaned: replicas.storage.cleaned(slot),
         removal: partition.removal,
         source,
     }
@@ -131,13 +131,13 @@ impl Repairs {
     }
 
     /// Has a replica read its producers and transactions again, from `from` on.
-    pub fn on_underived(&mut self, replicas: &mut Replicas, slot: Slot, from: Offset) {
-        replicas.core.recovering(slot).into_iter().for_each(|p| p.stop_deriving(from));
+    pub fn on_underived(&mut self, replicas: &mut ReplicaCore, slot: Slot, from: Offset) {
+        replicas.recovering(slot).into_iter().for_each(|p| p.stop_deriving(from));
         self.all.entry(slot).or_default();
     }
 
     /// Lets an elected replica give up what no other has.
-    pub fn accept_loss(&mut self, core: &mut ReplicationCore, replicas: &Replicas, slot: Slot) {
+    pub fn accept_loss(&mut self, core: &mut ReplicationCore, replicas: &ReplicaCore, slot: Slot) {
         if let Some(repair) = self.all.get_mut(&slot) {
             repair.accept_loss(core.now);
             self.wake(core, replicas, slot);
@@ -145,35 +145,35 @@ impl Repairs {
     }
 
     /// Begins or ends a replica's repair, by what it lacks now. Returns `false` if the replica is gone.
-    pub fn update(&mut self, core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) -> bool {
-        let cleaned = replicas.core.storage.cleaned(slot);
-        let Some(partition) = replicas.core.recovering(slot) else { return false };
+    pub fn update(&mut self, core: &mut ReplicationCore, replicas: &mut ReplicaCore, slot: Slot) -> bool {
+        let cleaned = replicas.storage.cleaned(slot);
+        let Some(partition) = replicas.recovering(slot) else { return false };
         if !partition.compares {
             partition.removal.on_removed(cleaned);
         }
         let (id, lacks_producer_state) = (partition.id, partition.derived_end().is_some());
         let was_damaged = self.all.contains_key(&slot);
-        replicas.core.distrust_if_tail_suspect(slot);
-        if lacks_producer_state || self.misses_tombstones(slot) || !replicas.core.holes(slot).is_empty() {
+        replicas.distrust_if_tail_suspect(slot);
+        if lacks_producer_state || self.misses_tombstones(slot) || !replicas.holes(slot).is_empty() {
             self.all.entry(slot).or_default();
             self.wake(core, replicas, slot);
         } else if was_damaged {
             self.forget(core, slot);
-            let partition = &mut replicas.core.partitions[slot];
+            let partition = &mut replicas.partitions[slot];
             (partition.repairability, partition.removal.recopied) = (Repairability::default(), Offset::ZERO);
             core.log_event(
                 LogLineKind::Repaired,
-                format_args!("{}: the log is whole again", replicas.core.named(id)),
+                format_args!("{}: the log is whole again", replicas.named(id)),
             );
         }
         true
     }
 
     /// Lets a damaged replica try again soon. Call this when something has changed that may help it.
-    pub fn wake(&self, core: &mut ReplicationCore, replicas: &Replicas, slot: Slot) {
+    pub fn wake(&self, core: &mut ReplicationCore, replicas: &ReplicaCore, slot: Slot) {
         let Some(repair) = self.all.get(&slot) else { return };
         core.timers.set_at_latest(ReplicationTimer::Repair(slot), repair.backoff_until().max(core.now));
-        if replicas.core.partitions[slot].is_leader() {
+        if replicas.partitions[slot].is_leader() {
             core.timers.set_at_latest(ReplicationTimer::Resign(slot), core.now + RESIGN_AFTER);
         }
     }
@@ -218,11 +218,11 @@ impl Repairs {
         suppliers: Suppliers<'_>,
     ) -> Option<RepairProgress> {
         // In recovery the log end is not known yet. The replica's first assignment wakes the repair.
-        let may_run = replicas.core.storage.is_running() && !replicas.core.is_stopping;
-        let partition = replicas.core.partitions.get(slot).filter(|_| may_run)?;
+        let may_run = replicas.storage.is_running() && !replicas.is_stopping;
+        let partition = replicas.partitions.get(slot).filter(|_| may_run)?;
         let is_best = suppliers.candidacies.is_best(slot);
         let source = match suppliers.leader {
-            _ if replicas.core.storage.has_unconfirmed_epochs(slot) => RepairSource::None,
+            _ if replicas.storage.has_unconfirmed_epochs(slot) => RepairSource::None,
             Some(_) => RepairSource::Leader,
             None if partition.is_leader() || is_best => RepairSource::Followers,
             None => RepairSource::None,
@@ -232,8 +232,8 @@ impl Repairs {
         let log = facts(replicas, slot, source);
         let (step, end) = (repair.next(&log), log.offsets.end);
         if let Some(from) = repair.poll_derive(&log) {
-            let why = RepairRead::Derive(from, replicas.core.storage.last_truncation(slot));
-            replicas.reads.read_for_repair(&mut replicas.core, slot, from..end, DERIVE_BYTES, why);
+            let why = RepairRead::Derive(from, replicas.storage.last_truncation(slot));
+            replicas.read_for_repair(slot, from..end, DERIVE_BYTES, why);
         }
         match step {
             RepairStep::Wait => {}
@@ -261,7 +261,7 @@ impl Repairs {
     fn begin_job(
         &mut self,
         core: &ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         step: RepairStep,
         source: RepairSource,
@@ -270,13 +270,13 @@ impl Repairs {
             RepairStep::Recopy(at) => {
                 // A transaction whose marker is lost with the tombstones would stay open. This also halts compaction,
                 // which would keep the files busy.
-                let partition = &mut replicas.core.partitions[slot];
+                let partition = &mut replicas.partitions[slot];
                 if self.misses_tombstones(slot) || partition.derived_end().is_some() {
                     partition.stop_deriving(partition.log_start());
                 }
-                replicas.core.storage.begin_recopy(slot, at)
+                replicas.storage.begin_recopy(slot, at)
             }
-            RepairStep::Fill(from) => replicas.core.storage.begin_repair(slot, from),
+            RepairStep::Fill(from) => replicas.storage.begin_repair(slot, from),
             other => unreachable!("{other:?} writes no segment"),
         };
         if !has_begun {
@@ -289,7 +289,7 @@ impl Repairs {
         let repair = self.all.get_mut(&slot).expect("the caller found it");
         repair.on_begun(step, &facts(replicas, slot, source));
         // The new segment lowers `cleaned`, since its supplier may have compacted less (rule R58).
-        let (cleaned, partition) = (replicas.core.storage.cleaned(slot), &mut replicas.core.partitions[slot]);
+        let (cleaned, partition) = (replicas.storage.cleaned(slot), &mut replicas.partitions[slot]);
         partition.removal.on_applied(cleaned);
         true
     }
@@ -302,7 +302,7 @@ impl Repairs {
     pub fn on_rewritten(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         range: Range<Offset>,
         is_done: bool,
@@ -331,12 +331,12 @@ impl Repairs {
     fn on_segment_repaired(
         &mut self,
         core: &mut ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         job: &RepairJob,
         outcome: RewriteOutcome,
         end: Offset,
     ) {
-        let Some(partition) = replicas.core.partitions.get_mut(job.slot) else { return };
+        let Some(partition) = replicas.partitions.get_mut(job.slot) else { return };
         let Some(repair) = self.all.get_mut(&job.slot) else { return };
         let (recopied, next) = repair.on_rewritten(core.now, outcome, end, core.now - job.began);
         core.timers.set(ReplicationTimer::Repair(job.slot), next);
@@ -344,7 +344,7 @@ impl Repairs {
             partition.removal.recopied = recopied;
             // The checkpoint also frees the room of the old segment.
             partition.removal.on_applied(recopied);
-            replicas.core.storage.checkpoint_soon();
+            replicas.storage.checkpoint_soon();
         }
     }
 
@@ -363,16 +363,16 @@ impl Repairs {
         for batch in &batches {
             let header = batch::parse_header(batch).expect("a read checks its batches");
             let base = header.base().expect("a stored batch has an offset");
-            replicas.core.partitions[slot].derive(core.now, &header, base, batch);
+            replicas.partitions[slot].derive(core.now, &header, base, batch);
             if header.producer.is_some() {
-                replicas.core.arm_producers(slot);
-                replicas.producer_budget.count(&mut replicas.core, slot);
+                replicas.arm_producers(slot);
+                replicas.count_producers(slot);
             }
         }
-        let is_done = replicas.core.partitions[slot].derived_end().is_none();
+        let is_done = replicas.partitions[slot].derived_end().is_none();
         if is_done {
             marks::reach(RareBranch::LogReread);
-            replicas.core.storage.on_replica_changed(slot);
+            replicas.storage.on_replica_changed(slot);
         }
         is_done
     }

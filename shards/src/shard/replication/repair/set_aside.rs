@@ -13,7 +13,7 @@ use crate::ids::{LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::log::storage::ReadFault;
 use crate::marks::{self, RareBranch};
-use crate::shard::replicas::Replicas;
+use crate::shard::replicas::ReplicaCore;
 use crate::stream::RangeRequest;
 
 impl Repairs {
@@ -21,18 +21,18 @@ impl Repairs {
     pub fn may_truncate(
         &mut self,
         core: &ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         kept: Offset,
         epoch: LeaderEpoch,
     ) -> bool {
-        let partition = &replicas.core.partitions[slot];
+        let partition = &replicas.partitions[slot];
         let kept = kept.max(partition.log_start());
         if kept >= partition.high_watermark() || !core.peers.compare_logs() {
             return true;
         }
         ensure_marked_suspect(core, replicas, slot)
-            && (!replicas.core.has_committed_from(slot, kept)
+            && (!replicas.has_committed_from(slot, kept)
                 || self.ensure_set_aside(core, replicas, slot, kept, epoch))
     }
 
@@ -40,12 +40,12 @@ impl Repairs {
     fn ensure_set_aside(
         &mut self,
         core: &ReplicationCore,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         from: Offset,
         epoch: LeaderEpoch,
     ) -> bool {
-        let partition = &replicas.core.partitions[slot];
+        let partition = &replicas.partitions[slot];
         // The high watermark lags, so the records behind it may have been acknowledged too.
         let committed = from..partition.log_end();
         // The file begins with a whole batch, and another history may end within that.
@@ -55,14 +55,14 @@ impl Repairs {
             return true;
         }
         if self.job.is_none()
-            && let Some(folder) = replicas.core.storage.begin_set_aside(slot, committed.clone(), epoch)
+            && let Some(folder) = replicas.storage.begin_set_aside(slot, committed.clone(), epoch)
         {
             marks::reach(RareBranch::SetAside);
             self.set_job(RepairJob::new(slot, core.now, true));
             tracing::error!(
                 "{}: the leader lacks committed records; the offsets {} to {} are written to partitions/{folder} before \
                  they are truncated; `highwater log set-aside export` writes them into a topic",
-                replicas.core.named(partition.id),
+                replicas.named(partition.id),
                 committed.start,
                 committed.end.0 - 1
             );
@@ -72,7 +72,7 @@ impl Repairs {
 
     pub fn on_aside_read(
         &mut self,
-        replicas: &mut Replicas,
+        replicas: &mut ReplicaCore,
         slot: Slot,
         from: Offset,
         result: Result<Vec<Bytes>, ReadFault>,
@@ -85,13 +85,8 @@ impl Repairs {
         match result {
             Ok(batches) if !batches.is_empty() => {
                 let want = RangeRequest { from, to, cleaned: Offset::ZERO, anchor: None };
-                if replicas
-                    .core
-                    .storage
-                    .supply(wanted(&replicas.core.partitions[slot], want, batches))
-                    .is_err()
-                {
-                    replicas.core.storage.cancel_rewrite();
+                if replicas.storage.supply(wanted(&replicas.partitions[slot], want, batches)).is_err() {
+                    replicas.storage.cancel_rewrite();
                 }
             }
             Err(ReadFault::Hole { to: resumes, .. }) => {
@@ -100,18 +95,18 @@ impl Repairs {
             // Compaction has left no batch in the range.
             Ok(_) => supply_empty_batches(replicas, slot, from..to),
             // The later records may be sound. The next attempt finds a hole where the segment is damaged.
-            Err(_) => replicas.core.storage.cancel_rewrite(),
+            Err(_) => replicas.storage.cancel_rewrite(),
         }
     }
 
     pub(super) fn on_set_aside(
         &mut self,
-        replicas: &Replicas,
+        replicas: &ReplicaCore,
         slot: Slot,
         range: Range<Offset>,
         is_done: bool,
     ) {
-        let Some(partition) = replicas.core.partitions.get(slot) else { return };
+        let Some(partition) = replicas.partitions.get(slot) else { return };
         if is_done {
             self.counts.set_aside_offsets += range.end.0 - range.start.0;
             self.set_aside.insert(slot, range.start.max(partition.log_start())..range.end);
