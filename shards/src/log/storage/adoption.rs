@@ -110,7 +110,7 @@ fn unmoved_in<'a>(
     file: &FilledFile,
 ) -> impl DoubleEndedIterator<Item = &'a TailBatch> {
     let end = log.tail.partition_point(|batch| batch.lsn.chunk <= *file.chunks().end());
-    log.tail.range(log.tail_moved..end.max(log.tail_moved))
+    log.tail.range((log.tail.len() - log.tail.unmoved().len()).min(end)..end)
 }
 
 impl Adoptions {
@@ -156,8 +156,7 @@ impl Adoptions {
         replicas: &dyn ReplicationStateSource,
     ) -> bool {
         let is_in_next_file = |log: &PartitionLog| {
-            log.notes.is_empty()
-                && log.tail.get(log.tail_moved).is_some_and(|batch| batch.lsn.chunk > self.full)
+            log.notes.is_empty() && log.tail.first_unmoved().is_some_and(|batch| batch.lsn.chunk > self.full)
         };
         self.waiting.iter().all(|&slot| {
             core.logs.get(slot).is_some_and(is_in_next_file)
@@ -261,7 +260,7 @@ impl Adoptions {
         let Some(log) = core.logs.live(slot).filter(|log| !log.config.compact && !self.is_unsupported) else {
             return copy_all;
         };
-        let Some(first) = log.tail.get(log.tail_moved).map(|batch| batch.lsn.chunk) else { return copy_all };
+        let Some(first) = log.tail.first_unmoved().map(|batch| batch.lsn.chunk) else { return copy_all };
         if core.logs.is_leaving(slot) {
             return copy_all;
         }
@@ -324,7 +323,8 @@ impl Adoptions {
         let journal = core.journal.as_mut().expect("a full file has a journal");
         let file = filled.file;
         let generation = adopted::generation(journal.journal_id(), journal.incarnation(), file);
-        let name = SegmentName { partition: log.partition, base: log.tail[log.tail_moved].base, generation };
+        let base = log.tail.first_unmoved().expect("the file holds a batch of the log").base;
+        let name = SegmentName { partition: log.partition, base, generation };
         let mut layout = LayoutBuilder::new(SegmentHeader { name, begun_ms }, core.config.reader.read_bytes);
         let (mut upto, mut end) = (log.moved.lsn, name.base);
         for batch in unmoved_in(log, filled) {

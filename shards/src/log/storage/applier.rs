@@ -25,9 +25,9 @@ impl Applier<'_> {
         let move_bytes = self.core.config.move_bytes;
         let log = self.core.logs.get_mut(slot).expect("the caller found it");
         log.push(batch);
-        let is_move_due = log.is_worth_a_move(move_bytes) && !log.is_move_due;
-        let is_new = log.key.is_none();
-        let is_first = log.segments.is_empty() && log.expiry_ms.is_none() && log.config.delete;
+        let is_move_due = log.is_worth_a_move(move_bytes) && !log.work.is_due;
+        let is_new = log.work.key.is_none();
+        let is_first = log.segments.is_empty() && !log.expiry.is_set() && log.config.delete;
         if is_move_due {
             self.agenda.moves.queue(log, slot, lsn.chunk);
         }
@@ -48,8 +48,8 @@ impl Applier<'_> {
         let log = self.core.logs.get_mut(slot).expect("the caller found it");
         let partition = log.partition;
         let gone = log.note(lsn, note);
-        if note == Note::Dropped && matches!(log.work.as_deref(), Some(LogTask::Wait)) {
-            log.work = None;
+        if note == Note::Dropped && matches!(log.task(), Some(LogTask::Wait)) {
+            log.work.task = None;
         }
         self.backlog.release(gone);
         self.agenda.moves.queue(log, slot, lsn.chunk);

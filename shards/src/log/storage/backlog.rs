@@ -46,7 +46,8 @@ impl Backlog {
         while self.memory_bytes() > core.config.tail_bytes_max
             && let Some(oldest) = self.memory.oldest()
         {
-            let is_free = core.logs.get_mut(oldest.slot).is_none_or(|log| log.evict(oldest.lsn).is_some());
+            let is_free =
+                core.logs.get_mut(oldest.slot).is_none_or(|log| log.tail.evict(oldest.lsn).is_some());
             if !is_free {
                 return;
             }

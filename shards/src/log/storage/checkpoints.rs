@@ -27,7 +27,7 @@ use super::checkpoint_requests::CheckpointRequests;
 use super::core::{NO_SPACE_RETRY, StorageCore};
 use super::damage::Damages;
 use super::disk_queue::StorageOp;
-use super::log::{PartitionLog, state_of};
+use super::log::{PartitionLog, Unsynced, state_of};
 use super::removal::LogRemovals;
 use super::scrub::Scrubber;
 use super::task::LogTask;
@@ -396,47 +396,26 @@ impl Checkpointer {
         // If a log was truncated to nothing, its folder must be synced before the journal
         // releases the truncation. Otherwise the removed segments could come back.
         let lacks = damages.of(slot).is_some() || removed > Offset::ZERO;
-        let is_blank = log.is_blank() && !log.folder_unsynced && !lacks;
+        let is_blank = log.is_blank() && !log.unsynced.folder && !lacks;
         // A rebuild knows nothing of a drop that the journal does not hold, and must find no gap in that log.
-        let is_gone = log.dropped.is_some() || (log.is_hidden && log.unsynced_from.is_none());
+        let is_gone = log.dropped.is_some() || (log.is_hidden && log.unsynced.from.is_none());
         if is_gone || is_replaced || is_blank {
             return None;
         }
         log.checkpointed = agenda.checkpoint.begun();
-        log.cleaned_storing = log.cleaned;
-        if log.cleaned > log.cleaned_stored {
+        if log.compaction.begin_storing() {
             self.compacted.push(slot);
         }
         let state = state_of(log);
-        let mut left = 0;
-        if let Some(from) = log.unsynced_from.take() {
-            for segment in log
-                .segments
-                .iter()
-                .rev()
-                .take_while(|segment| segment.base >= from)
-                .filter(|s| !s.is_adopted())
-            {
-                todo.push_back(StorageOp::SyncFile(slot, FileName::Segment(log.name(segment))));
-                left += 1;
-            }
-        }
-        if std::mem::take(&mut log.index_unsynced)
-            && let Some(last) = log.segments.last()
-        {
-            todo.push_back(StorageOp::SyncFile(slot, FileName::Index(log.name(last))));
-            left += 1;
-        }
-        if std::mem::take(&mut log.folder_unsynced) {
-            todo.push_back(StorageOp::SyncFolder(slot));
-            left += 1;
-        }
-        let changes = log.changes;
+        let files = log.unsynced_files();
+        log.unsynced = Unsynced::default();
+        let sync = |file| StorageOp::SyncFile(slot, file);
+        todo.extend(files.iter().map(|file| file.map_or(StorageOp::SyncFolder(slot), sync)));
         let mut damage = damages.of(slot).cloned().unwrap_or_default();
         damage.removed = removed;
         damage.relinquished_end.take_if(|_| self.omits_removed);
         damage.has_unconfirmed_epochs = log.has_unconfirmed_epochs && !log.segments.is_empty();
-        Some(SyncingLog { state, damage, left, changes })
+        Some(SyncingLog { state, damage, left: files.len(), changes: log.changes })
     }
 
     /// Adds a deletion marker to the checkpoint for each deleted partition that may still have entries in the journal.
@@ -520,9 +499,8 @@ impl Checkpointer {
         let Err(error) = result else { return };
         let Some(log) = core.logs.get(slot) else { return };
         let partition = log.partition;
-        let is_changing =
-            matches!(log.work.as_deref(), Some(LogTask::FileChanges(_) | LogTask::RemoveFolder))
-                || changes.is_none_or(|changes| changes != log.changes);
+        let is_changing = matches!(log.task(), Some(LogTask::FileChanges(_) | LogTask::RemoveFolder))
+            || changes.is_none_or(|changes| changes != log.changes);
         let is_gone = is_changing
             || match file {
                 // A segment without index entries has no index file.
@@ -542,7 +520,7 @@ impl Checkpointer {
             (None, DiskError::NoSpace) => {
                 self.give_up_syncs(core, agenda);
                 if let Some(log) = core.logs.get_mut(slot) {
-                    log.folder_unsynced = true;
+                    log.unsynced.folder = true;
                 }
                 core.on_no_space(&partition);
             }
@@ -559,9 +537,7 @@ impl Checkpointer {
         syncing.todo.clear();
         for (slot, _) in std::mem::take(&mut syncing.open) {
             let Some(log) = core.logs.get_mut(slot) else { continue };
-            log.unsynced_from = log.segments.first().map(|segment| segment.base);
-            log.index_unsynced = true;
-            log.folder_unsynced = true;
+            log.unsynced = Unsynced { from: log.segments.first().map(|s| s.base), index: true, folder: true };
         }
         self.on_failed(core, agenda);
     }
@@ -608,7 +584,7 @@ impl Checkpointer {
         removals.on_checkpoint(resume);
         for slot in std::mem::take(&mut self.compacted) {
             let Some(log) = core.logs.get_mut(slot) else { continue };
-            log.cleaned_stored = log.cleaned_stored.max(log.cleaned_storing);
+            log.compaction.on_stored();
             if core.is_repair_enabled && core.logs.live(slot).is_some() {
                 core.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
             }
@@ -624,7 +600,8 @@ impl Checkpointer {
         slot: Slot,
     ) -> Offset {
         let log = core.logs.live(slot).filter(|_| !self.omits_removed);
-        let is_needed = |removed: &Offset| log.is_some_and(|log| *removed > log.cleaned.max(log.start));
+        let is_needed =
+            |removed: &Offset| log.is_some_and(|log| *removed > log.compaction.cleaned().max(log.start));
         Some(replicas.removed(slot)).filter(is_needed).unwrap_or_default()
     }
 }

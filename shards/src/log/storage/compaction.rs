@@ -137,7 +137,7 @@ impl Compactor {
     pub fn give_up(&mut self, core: &mut StorageCore, agenda: &mut Agenda, scrubber: &mut Scrubber) {
         let Some(log) = self.job.as_ref().and_then(|job| core.logs.get_mut(job.slot)) else { return };
         tracing::warn!(partition = %log.partition, "disk full: no room to compact the log; retrying in a minute");
-        log.paused_until = core.now + Duration::from_secs(60);
+        log.compaction.paused_until = core.now + Duration::from_secs(60);
         self.cancel(core, agenda, scrubber);
     }
 
@@ -384,13 +384,13 @@ fn check(
         return CompactionCheck::Nothing;
     }
     let damaged = agenda.compactions.damaged(slot);
-    if damaged.is_some_and(|damaged| log.segments.iter().any(|segment| log.name(segment) == damaged)) {
+    if damaged.is_some_and(|damaged| log.segments.position(&damaged).is_some()) {
         return CompactionCheck::Nothing;
     }
-    if core.now < log.paused_until {
-        return CompactionCheck::Later(core.wall_ms_at(log.paused_until).max(now_ms + 1));
+    if core.now < log.compaction.paused_until {
+        return CompactionCheck::Later(core.wall_ms_at(log.compaction.paused_until).max(now_ms + 1));
     }
-    let count = log.segments.len() - usize::from(log.is_last_segment_active);
+    let count = log.segments.len() - usize::from(log.segments.active().is_some());
     let aged;
     let segments = if log.config.compaction_lag_ms > 0 {
         aged = retention::aged(core, log, count);
@@ -399,14 +399,15 @@ fn check(
         &log.segments[..count]
     };
     let stable = replicas.last_stable(slot).min(log.end);
-    let sealed = ClosedSegments { segments, cleaned: log.cleaned, stable };
-    let has_expired = log.horizon_ms.is_some_and(|at_ms| at_ms <= now_ms)
-        || log.held.is_some_and(|end| end <= replicas.removable_below(slot));
+    let sealed = ClosedSegments { segments, cleaned: log.compaction.cleaned(), stable };
+    let has_expired = log.compaction.horizon_ms.is_some_and(|at_ms| at_ms <= now_ms)
+        || log.compaction.held.is_some_and(|end| end <= replicas.removable_below(slot));
     if let Some(due) = due(sealed, &log.config, now_ms).or_else(|| sealed.clean().filter(|_| has_expired)) {
         return CompactionCheck::Due(due);
     }
-    let times = [sealed.overdue_ms(&log.config), log.horizon_ms];
-    let next_ms = next_check_ms(segments, log.cleaned, stable, log.config.compaction_lag_ms, now_ms);
+    let times = [sealed.overdue_ms(&log.config), log.compaction.horizon_ms];
+    let next_ms =
+        next_check_ms(segments, log.compaction.cleaned(), stable, log.config.compaction_lag_ms, now_ms);
     match times.into_iter().flatten().filter(|&at_ms| at_ms > now_ms).chain(next_ms).min() {
         Some(at_ms) => CompactionCheck::Later(at_ms),
         None => CompactionCheck::Nothing,
@@ -431,28 +432,23 @@ fn on_compacted(
     let is_as_before = log.segments.len() >= count
         && log.segments.iter().zip(&done.replaced).all(|(segment, &old)| log.name(segment) == old);
     assert!(is_as_before, "segments do not change under a job");
-    let before = (log.segments.len(), log.segment_bytes);
     let ends: Vec<Offset> = log.segments[..count].iter().map(|segment| segment.end).collect();
-    log.segments.splice(..count, done.by.iter().copied());
-    log.recount();
-    log.cleaned = done.cleaned;
-    (log.horizon_ms, log.held) = (cleaning.horizon_ms(), cleaning.held());
+    log.segments.splice(&mut core.counts, 0..count, &done.by);
+    log.compaction.on_compacted(done.cleaned, cleaning.horizon_ms(), cleaning.held());
     // The other replicas keep their expired tombstones until this compaction is durable.
-    if core.is_repair_enabled && log.held.is_some_and(|end| log.cleaned_stored < end) {
+    if core.is_repair_enabled && log.compaction.held.is_some_and(|end| log.compaction.stored() < end) {
         agenda.checkpoint.want();
     }
     let generation = done.by.iter().map(SegmentMeta::compactions).max().unwrap_or(0);
-    log.paused_until = now + Duration::from_secs((generation / GENERATIONS_PER_PAUSE_SECOND).into());
+    log.compaction.paused_until =
+        now + Duration::from_secs((generation / GENERATIONS_PER_PAUSE_SECOND).into());
     // Consumers would otherwise receive records that compaction has removed, as long as these are in memory.
-    log.evict_compacted(done.cleaned);
-    let after = (log.segments.len(), log.segment_bytes);
+    log.tail.evict_compacted(done.cleaned);
     let partition = log.partition;
     for (&name, &end) in done.replaced.iter().zip(&ends) {
         core.reader.forget(name);
         agenda.obsolete.add(now, name, end);
     }
-    core.counts.segments = core.counts.segments + after.0 as u64 - before.0 as u64;
-    core.counts.segment_bytes = core.counts.segment_bytes + after.1 - before.1;
     core.counts.compactions += 1;
     core.counts.compaction_bytes_in += done.bytes_in;
     core.counts.compaction_bytes_out += done.bytes_out;
@@ -477,7 +473,7 @@ fn on_failed(
     let retry_ms = core.wall_ms().saturating_add(RETRY_MS);
     let Some(log) = core.logs.get_mut(slot).filter(|log| log.dropped.is_none()) else { return };
     // The job has created and removed files.
-    log.folder_unsynced = true;
+    log.unsynced.folder = true;
     let partition = log.partition;
     match failure {
         Failure::Cancelled => agenda.compactions.check_soon(core, slot),
@@ -508,7 +504,7 @@ pub(super) fn on_obsolete_removed(core: &mut StorageCore, agenda: &mut Agenda, n
         && let Some(log) = core.logs.get_mut(slot)
     {
         // A power loss may bring the file back until the folder is synced, which the next checkpoint does.
-        log.folder_unsynced = true;
+        log.unsynced.folder = true;
     }
     if !core.io.is_removing_obsolete(Some(name.partition)) {
         agenda.moves.resume_held(core);

@@ -10,10 +10,10 @@ use super::space::SpaceLevel;
 use super::space_gauge::SpaceGauge;
 use super::table::LogTable;
 use super::{RecoverySource, StorageConfig, StorageEvent};
-use crate::log::FatalReason;
 use crate::log::disk::{DiskEvent, DiskOp, DiskPurpose, OpNo};
 use crate::log::journal::{Journal, OnDamage};
 use crate::log::reader::Reader;
+use crate::log::{FatalReason, Slot};
 use crate::stats::StorageStats;
 use crate::time::Instant;
 
@@ -89,6 +89,19 @@ impl StorageCore {
             no_space_until: None,
             config,
         }
+    }
+
+    pub fn add_log(&mut self, log: PartitionLog) -> Slot {
+        self.counts.segments += log.segments.len() as u64;
+        self.counts.segment_bytes += log.segments.bytes();
+        self.logs.add(log)
+    }
+
+    pub fn remove_log(&mut self, slot: Slot) -> Box<PartitionLog> {
+        let log = self.logs.remove(slot);
+        self.counts.segments -= log.segments.len() as u64;
+        self.counts.segment_bytes -= log.segments.bytes();
+        log
     }
 
     pub fn is_running(&self) -> bool {

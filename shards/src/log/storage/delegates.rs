@@ -67,7 +67,7 @@ impl Storage {
 
     /// Returns the size of a log in bytes: its segments, plus the batches that are still only in the journal.
     pub fn size_bytes(&self, slot: Slot) -> u64 {
-        self.core.logs.get(slot).map_or(0, |log| log.segment_bytes + log.unmoved_bytes)
+        self.core.logs.get(slot).map_or(0, |log| log.segments.bytes() + log.tail.unmoved_bytes())
     }
 
     /// Returns the size of each log, in bytes: its segments, and the records that are only in the journal.
@@ -88,7 +88,7 @@ impl Storage {
         };
         let later = log.segments.iter().rev().take_while(|segment| segment.end > from);
         later.map(|of| share(of.bytes, of.base, of.end)).sum::<u64>()
-            + share(log.unmoved_bytes, log.moved.end, log.end)
+            + share(log.tail.unmoved_bytes(), log.moved.end, log.end)
     }
 
     /// Returns a value that changes whenever the log is truncated.
@@ -221,7 +221,7 @@ impl Storage {
         let is_whole = self.damages.of(slot).is_none();
         if let Some(log) = self.core.logs.live(slot).filter(|log| is_whole && wanted.from >= log.tail_base())
         {
-            log.find_in_tail(wanted, batches);
+            log.tail.find(wanted, batches);
         }
         !batches.is_empty()
     }
@@ -289,23 +289,23 @@ impl Storage {
         // A pending truncation may lower `cleaned`.
         let log =
             self.core.logs.live(slot).filter(|log| log.notes.is_empty() && !self.checkpointer.is_syncing());
-        log.map_or(Offset::ZERO, |log| log.cleaned)
+        log.map_or(Offset::ZERO, |log| log.compaction.cleaned())
     }
 
     /// Returns the offset below which this replica's compaction has removed all that tombstones and markers made
     /// obsolete.
     pub(crate) fn cleaned(&self, slot: Slot) -> Offset {
-        self.core.logs.live(slot).map_or(Offset::ZERO, |log| log.cleaned)
+        self.core.logs.live(slot).map_or(Offset::ZERO, |log| log.compaction.cleaned())
     }
 
     /// Returns how much of [`Storage::cleaned`] a crash cannot undo.
     pub(crate) fn cleaned_stored(&self, slot: Slot) -> Offset {
-        self.core.logs.live(slot).map_or(Offset::ZERO, |log| log.cleaned_stored)
+        self.core.logs.live(slot).map_or(Offset::ZERO, |log| log.compaction.stored())
     }
 
     /// Has compaction look at the log again, because more of its tombstones and markers may go.
     pub(crate) fn on_removable(&mut self, slot: Slot) {
-        if self.core.logs.live(slot).is_some_and(|log| log.held.is_some()) {
+        if self.core.logs.live(slot).is_some_and(|log| log.compaction.held.is_some()) {
             self.agenda.compactions.check_soon(&self.core, slot);
         }
     }

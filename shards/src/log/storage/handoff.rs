@@ -14,7 +14,7 @@ use super::checkpoints::Checkpointer;
 use super::core::StorageCore;
 use super::damage::Damages;
 use super::disk_queue::StorageOp;
-use super::log::{HandoffStage, MoveWatermark, PartitionLog, StrayFiles, state_of};
+use super::log::{HandoffStage, MoveWatermark, PartitionLog, StrayFiles, Unsynced, state_of};
 use super::obsolete::ObsoleteSegment;
 use super::removal::LogRemovals;
 use super::scrub::Scrubber;
@@ -54,16 +54,6 @@ struct LeavingLog {
 pub(crate) struct DetachedLog {
     log: Box<PartitionLog>,
     obsolete: Vec<ObsoleteSegment>,
-}
-
-/// Returns the files whose changes may not be durable. `None` stands for the folder.
-fn unsynced(log: &PartitionLog) -> Vec<Option<FileName>> {
-    let is_new = |base: Offset| log.unsynced_from.is_some_and(|from| base >= from);
-    let segments = log.segments.iter().rev().take_while(|segment| is_new(segment.base));
-    let segments = segments.filter(|segment| !segment.is_adopted()).map(|s| FileName::Segment(log.name(s)));
-    let index =
-        log.segments.last().filter(|_| log.index_unsynced).map(|last| FileName::Index(log.name(last)));
-    segments.chain(index).map(Some).chain(log.folder_unsynced.then_some(None)).collect()
 }
 
 impl LogHandoffs {
@@ -225,8 +215,7 @@ impl LogHandoffs {
         leaving.syncs.0 -= 1;
         leaving.has_failed |= has_failed;
         if leaving.syncs == (0, true) && !leaving.has_failed {
-            let log = core.logs.get_mut(slot).expect("it was just found");
-            (log.unsynced_from, log.index_unsynced, log.folder_unsynced) = (None, false, false);
+            core.logs.get_mut(slot).expect("it was just found").unsynced = Unsynced::default();
         }
     }
 
@@ -240,12 +229,10 @@ impl LogHandoffs {
     ) -> DetachedLog {
         let LeavingLog { slot, obsolete, .. } = self.leaving.take().expect("only a frozen log leaves");
         agenda.forget(core, slot);
-        let log = core.logs.remove(slot);
+        let log = core.remove_log(slot);
         assert_eq!(log.handoff, HandoffStage::Frozen, "only a frozen log leaves");
-        assert!(log.first_unmoved().is_none() && log.work.is_none(), "a frozen log does not change");
+        assert!(log.first_unmoved().is_none() && log.work.task.is_none(), "a frozen log does not change");
         let partition = log.partition;
-        core.counts.segments -= log.segments.len() as u64;
-        core.counts.segment_bytes -= log.segment_bytes;
         core.reader.forget_log(partition);
         log.segments.iter().filter(|s| s.is_adopted()).for_each(|s| core.io.forget_view(log.name(s)));
         checkpointer.on_dropped(&agenda.checkpoint, &log);
@@ -268,23 +255,14 @@ impl LogHandoffs {
     ) -> Slot {
         let DetachedLog { log, obsolete } = detached;
         let (partition, fresh) = (log.partition, PartitionLog::new(log.partition, since.lsn));
-        core.counts.segments += log.segments.len() as u64;
-        core.counts.segment_bytes += log.segment_bytes;
-        let slot = core.logs.add(PartitionLog {
+        let slot = core.add_log(PartitionLog {
             config: log.config,
             start: log.start,
             end: log.end,
             moved: MoveWatermark { lsn: since.lsn, ..log.moved },
             segments: log.segments,
-            segment_bytes: log.segment_bytes,
-            is_last_segment_active: log.is_last_segment_active,
             grown: log.grown,
-            index: log.index,
-            cleaned: log.cleaned,
-            cleaned_stored: log.cleaned_stored,
-            horizon_ms: log.horizon_ms,
-            held: log.held,
-            paused_until: log.paused_until,
+            compaction: log.compaction,
             stray_files: StrayFiles::CleanedUp,
             ..fresh
         });
@@ -328,20 +306,20 @@ fn advance(
         return true;
     }
     let unmoved = log.first_unmoved().filter(|&first| is_frozen || first <= leaving.target);
-    if unmoved.is_some() || !core.has_no_stray_files(log) || log.leftover.is_some() {
+    if unmoved.is_some() || !core.has_no_stray_files(log) || log.work.leftover.is_some() {
         agenda.moves.prioritize_move(core, slot);
         return false;
     }
     let partition = log.partition;
     if !is_frozen {
-        (*files, leaving.target) = (unsynced(log), log.last);
+        (*files, leaving.target) = (log.unsynced_files(), log.last);
         leaving.rounds += 1;
         return files.is_empty();
     }
-    if log.work.is_some() || is_in_use {
+    if log.work.task.is_some() || is_in_use {
         return false;
     }
-    *files = unsynced(log);
+    *files = log.unsynced_files();
     leaving.syncs.1 = true;
     leaving.obsolete.extend(agenda.obsolete.take_all(partition));
     files.is_empty() && scrubber.leave(slot)

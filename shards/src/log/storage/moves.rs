@@ -65,7 +65,7 @@ impl MoveScheduler {
 
     /// Queues a log for the time when the journal write `chunk` is durable.
     pub fn queue(&mut self, log: &mut PartitionLog, slot: Slot, chunk: u64) {
-        log.is_move_due = true;
+        log.work.is_due = true;
         self.due_logs.push_back((chunk, slot));
     }
 
@@ -79,7 +79,7 @@ impl MoveScheduler {
             _ => None,
         };
         if let Some(lsn) = due
-            && !log.is_move_due
+            && !log.work.is_due
         {
             self.queue(log, slot, lsn.chunk);
         }
@@ -109,8 +109,8 @@ impl MoveScheduler {
         let flushed = core.flushed;
         let log = core.logs.get_mut(slot).expect("the caller found it");
         let is_flushed = log.last.chunk <= flushed;
-        if log.work.is_none() {
-            log.is_move_due = true;
+        if log.work.task.is_none() {
+            log.work.is_due = true;
             if self.due_logs.front() != Some(&(0, slot)) {
                 self.due_logs.push_front((0, slot));
             }
@@ -130,16 +130,16 @@ impl MoveScheduler {
     pub fn rekey(&mut self, core: &mut StorageCore, slot: Slot) {
         let Some(log) = core.logs.get_mut(slot) else { return };
         self.unkey(log, slot);
-        log.key = log.first_unmoved();
-        if let Some(key) = log.key {
-            let set = if log.work.is_some() { &mut self.busy } else { &mut self.waiting };
+        log.work.key = log.first_unmoved();
+        if let Some(key) = log.work.key {
+            let set = if log.work.task.is_some() { &mut self.busy } else { &mut self.waiting };
             set.insert((key, slot));
         }
     }
 
     /// Takes the log out of the scheduling sets.
     pub fn unkey(&mut self, log: &mut PartitionLog, slot: Slot) {
-        if let Some(key) = log.key.take() {
+        if let Some(key) = log.work.key.take() {
             let was_listed = self.waiting.remove(&(key, slot)) || self.busy.remove(&(key, slot));
             assert!(was_listed, "a log with a key is in one of the sets");
         }
@@ -175,8 +175,8 @@ impl MoveScheduler {
             }
             self.due_logs.pop_front();
             let Some(log) = core.logs.get_mut(slot) else { continue };
-            log.is_move_due = false;
-            if log.work.is_none() {
+            log.work.is_due = false;
+            if log.work.task.is_none() {
                 return Some(slot);
             }
             // The log may have been parked before its note was durable.
@@ -191,7 +191,11 @@ impl MoveScheduler {
             return Some(slot);
         }
         while let Some(slot) = self.unchecked_folders.pop_front() {
-            if core.logs.live(slot).is_some_and(|log| !core.has_no_stray_files(log) && log.work.is_none()) {
+            if core
+                .logs
+                .live(slot)
+                .is_some_and(|log| !core.has_no_stray_files(log) && log.work.task.is_none())
+            {
                 return Some(slot);
             }
         }
@@ -201,8 +205,8 @@ impl MoveScheduler {
     pub fn set_task(&mut self, core: &mut StorageCore, slot: Slot, work: LogTask) {
         let log = core.logs.get_mut(slot).expect("the caller found it");
         assert!(!matches!(work, LogTask::Wait), "a suspended log does not count as a task");
-        assert!(log.work.is_none(), "one piece of work of a log at a time");
-        log.work = Some(Box::new(work));
+        assert!(log.work.task.is_none(), "one piece of work of a log at a time");
+        log.work.task = Some(Box::new(work));
         self.tasks_in_flight += 1;
     }
 
@@ -211,12 +215,12 @@ impl MoveScheduler {
         assert!(self.tasks_in_flight > 0, "a task ends after it began");
         self.tasks_in_flight -= 1;
         let log = core.logs.get_mut(slot).expect("a log with work is kept");
-        *log.work.take().expect("a piece of work ends once")
+        *log.work.task.take().expect("a piece of work ends once")
     }
 
     /// Suspends the work on the log's files until [`Self::resume_work`] is called.
     pub fn wait(&mut self, core: &mut StorageCore, slot: Slot) {
-        core.logs.get_mut(slot).expect("the caller found it").work = Some(Box::new(LogTask::Wait));
+        core.logs.get_mut(slot).expect("the caller found it").work.task = Some(Box::new(LogTask::Wait));
         self.rekey(core, slot);
     }
 
@@ -224,10 +228,10 @@ impl MoveScheduler {
     /// its next update. Does nothing if the log is not suspended.
     pub fn resume_work(&mut self, core: &mut StorageCore, slot: Slot) {
         let Some(log) = core.logs.get_mut(slot) else { return };
-        if matches!(log.work.as_deref(), Some(LogTask::Wait)) {
-            log.work = None;
-            if !log.is_move_due {
-                log.is_move_due = true;
+        if matches!(log.task(), Some(LogTask::Wait)) {
+            log.work.task = None;
+            if !log.work.is_due {
+                log.work.is_due = true;
                 self.due_logs.push_front((0, slot));
             }
             self.rekey(core, slot);

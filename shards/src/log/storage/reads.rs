@@ -57,7 +57,7 @@ struct LogTimestampSearch {
 /// If a truncation or a new log start is being applied to the files, the result already reflects that change. Reads
 /// thus never see batches that are being removed.
 fn readable(log: &PartitionLog) -> &[SegmentMeta] {
-    match log.work.as_deref() {
+    match log.task() {
         Some(LogTask::FileChanges(FileChanges {
             then: FileChangeEffect::NoteApplied { segments, .. },
             ..
@@ -92,7 +92,7 @@ impl LogReads {
         let tail_base = log.tail_base();
         if wanted.from >= tail_base || log.segments.is_empty() {
             let mut parts = Vec::new();
-            log.find_in_tail(ReadRequest { below, ..wanted }, &mut parts);
+            log.tail.find(ReadRequest { below, ..wanted }, &mut parts);
             return if parts.is_empty() { ReadLookup::Nothing } else { ReadLookup::Memory(parts) };
         }
         let read = SegmentRead {

@@ -217,11 +217,9 @@ impl LogRemovals {
     /// lost, recovery may restore the deleted log from that folder.
     fn finish_deletion(&mut self, core: &mut StorageCore, agenda: &mut Agenda, slot: Slot) {
         let _ = agenda.moves.take_task(core, slot);
-        let mut log = core.logs.remove(slot);
+        let mut log = core.remove_log(slot);
         assert!(log.dropped.is_some(), "only a dropped log loses its folder");
         agenda.moves.unkey(&mut log, slot);
-        core.counts.segments -= log.segments.len() as u64;
-        core.counts.segment_bytes -= log.segment_bytes;
         core.counts.segments_deleted += log.segments.len() as u64;
         self.folder_removed(core, agenda, log.partition);
     }

@@ -118,7 +118,7 @@ impl RetentionSchedule {
         let clocks = clocks(core);
         let Some(log) = core.logs.get_mut(slot) else { return };
         log.grown.get_or_insert(clocks.now);
-        let first = match log.tail.get(log.tail_moved) {
+        let first = match log.tail.first_unmoved() {
             _ if !log.segments.is_empty() => newest_ms(log, 0, clocks),
             Some(batch) if clocks.is_plausible(batch.timestamp_ms) => batch.timestamp_ms,
             Some(_) => clocks.wall_ms,
@@ -128,20 +128,12 @@ impl RetentionSchedule {
             (true, Some(ms)) if log.dropped.is_none() => first.saturating_add(ms),
             _ => return,
         };
-        self.set(log, slot, at);
-    }
-
-    fn set(&mut self, log: &mut PartitionLog, slot: Slot, at_ms: i64) {
-        assert!(log.expiry_ms.is_none(), "a log has one timer");
-        log.expiry_ms = Some(at_ms);
-        self.expiries.insert((at_ms, slot));
+        log.expiry.set(&mut self.expiries, slot, Some(at));
     }
 
     pub fn forget(&mut self, core: &mut StorageCore, slot: Slot) {
-        if let Some(at) = core.logs.get_mut(slot).and_then(|log| log.expiry_ms.take()) {
-            let was_set = self.expiries.remove(&(at, slot));
-            assert!(was_set, "a log knows its timer");
-        }
+        let Some(log) = core.logs.get_mut(slot) else { return };
+        log.expiry.set(&mut self.expiries, slot, None);
     }
 
     pub fn due(&self, core: &StorageCore) -> Option<Instant> {
@@ -172,7 +164,7 @@ impl RetentionSchedule {
                 RetentionCheck::Started(new) => return Some(new),
                 RetentionCheck::Blocked => {
                     let log = core.logs.get_mut(slot).expect("only a live log is blocked");
-                    self.set(log, slot, clocks.wall_ms.saturating_add(RETRY_MS));
+                    log.expiry.set(&mut self.expiries, slot, Some(clocks.wall_ms.saturating_add(RETRY_MS)));
                 }
                 RetentionCheck::Nothing => {}
             }
@@ -213,7 +205,7 @@ fn enforce_retention(
         return RetentionCheck::Nothing;
     }
     // Only segments can be deleted. So batches that expire in memory must be written to a segment first.
-    if log.segments.is_empty() && log.tail_moved < log.tail.len() && !log.is_move_due {
+    if log.segments.is_empty() && log.tail.first_unmoved().is_some() && !log.work.is_due {
         moves.schedule_move(core, slot);
         return RetentionCheck::Blocked;
     }

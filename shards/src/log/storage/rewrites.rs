@@ -64,7 +64,7 @@ fn replaceable_range(
     let Some(hole) = hole.filter(|hole| hole.start <= range.end && log.notes.is_empty()) else {
         return start..range.end;
     };
-    let may_grow = log.is_last_segment_active || matches!(log.work.as_deref(), Some(LogTask::Move(_)));
+    let may_grow = log.segments.active().is_some() || matches!(log.task(), Some(LogTask::Move(_)));
     let behind = log.segments.get(log.segments.partition_point(|segment| segment.end <= hole.end));
     let kept = behind.or(log.segments.last().filter(|_| may_grow));
     start..kept.map_or(log.moved.end, |segment| segment.base).min(hole.end).max(range.end)
@@ -121,7 +121,7 @@ impl Rewriter {
             }
         };
         let is_last_segment_active =
-            index + 1 >= log.segments.len() && matches!(log.work.as_deref(), Some(LogTask::Move(_)));
+            index + 1 >= log.segments.len() && matches!(log.task(), Some(LogTask::Move(_)));
         let is_busy = is_last_segment_active || !log.notes.is_empty() || !core.has_no_stray_files(log);
         if job.range.is_empty() {
             // The batches behind the hole must be in a segment first.
@@ -285,7 +285,7 @@ impl Rewriter {
             }
             RewriteStep::Done(new) => {
                 rewriting.waits = RewriteWait::ForLog;
-                let work = core.logs.get(slot).and_then(|log| log.work.as_deref());
+                let work = core.logs.get(slot).and_then(|log| log.task());
                 if new.is_none() || !matches!(work, Some(LogTask::FileChanges(_) | LogTask::Seek(_))) {
                     self.end(core, agenda, damages, new);
                 }
@@ -330,7 +330,7 @@ impl Rewriter {
 
 /// Has the segments that border on `room` checked. One that is in the way of a batch belongs to another history.
 fn check_neighbours(core: &StorageCore, scrubber: &mut Scrubber, slot: Slot, room: Range<Offset>) {
-    let segments = core.logs.live(slot).into_iter().flat_map(|log| &log.segments);
+    let segments = core.logs.live(slot).into_iter().flat_map(|log| log.segments.iter());
     let neighbours = segments.filter(|segment| segment.end == room.start || segment.base == room.end);
     for base in neighbours.map(|segment| segment.base).collect::<Vec<_>>() {
         scrubber.check_segment(core, slot, base);
@@ -348,31 +348,19 @@ fn replace_segment(
     let log = core.logs.get_mut(slot).expect("it is live");
     let at = log.segments.partition_point(|segment| segment.base < new.base);
     marks::reach(RareBranch::SegmentReplaced);
-    let before = log.segment_bytes;
-    if let Some(name) = old {
-        assert_eq!(name, log.name(&log.segments[at]), "segments do not change under a rewrite");
-        core.reader.forget(name);
-        agenda.obsolete.add(core.now, name, log.segments[at].end);
-        log.segments[at] = new;
-    } else {
-        log.is_last_segment_active &= at < log.segments.len();
-        log.segments.insert(at, new);
-        core.counts.segments += 1;
+    let is_as_before = old.is_none_or(|name| log.segments.position(&name) == Some(at));
+    assert!(is_as_before, "segments do not change under a rewrite");
+    // A later segment that the new one overlaps lies wholly in a hole, so the rest of its offsets is fetched next.
+    let end = log.segments.partition_point(|next| next.base < new.end).max(at + usize::from(old.is_some()));
+    for replaced in &log.segments[at..end] {
+        core.reader.forget(log.name(replaced));
+        agenda.obsolete.add(core.now, log.name(replaced), replaced.end);
     }
-    // Such a segment lies wholly in a hole, so the rest of its offsets is fetched next.
-    while let Some(overlapped) = log.segments.get(at + 1).copied().filter(|next| next.base < new.end) {
-        let name = log.name(&overlapped);
-        core.reader.forget(name);
-        agenda.obsolete.add(core.now, name, overlapped.end);
-        log.segments.remove(at + 1);
-        core.counts.segments -= 1;
-    }
-    log.recount();
-    core.counts.segment_bytes = core.counts.segment_bytes + log.segment_bytes - before;
+    log.segments.splice(&mut core.counts, at..end, &[new]);
     // The supplier may have compacted less.
-    log.dirty_from(new.base);
+    log.compaction.dirty_from(new.base);
     // The batches in memory may have the hole between them.
-    log.evict_compacted(new.end);
+    log.tail.evict_compacted(new.end);
     damages.change(core, agenda, slot, |damage| damage.remove(new.base..new.end));
     agenda.retention.schedule(core, slot);
 }
@@ -383,7 +371,7 @@ fn replace_segment(
 /// The journal gets a truncation of the whole log, which counts as applied to the segments. So it takes effect
 /// only in a recovery from before the next checkpoint.
 pub(super) fn invalidate_journal_entries(core: &mut StorageCore, now: Instant, slot: Slot) -> bool {
-    let is_settled = |log: &&PartitionLog| log.first_unmoved().is_none() && log.work.is_none();
+    let is_settled = |log: &&PartitionLog| log.first_unmoved().is_none() && log.work.task.is_none();
     let Some(log) = core.logs.live(slot).filter(is_settled) else { return false };
     let (partition, note) = (log.partition, Note::Truncated { end: log.start });
     let journal = core.journal.as_mut().expect("a log that is recopied runs");

@@ -35,12 +35,8 @@ impl RollSchedule {
     }
 
     fn set(&mut self, core: &mut StorageCore, slot: Slot, at_ms: Option<i64>) {
-        let Some(log) = core.logs.get_mut(slot).filter(|log| log.roll_ms != at_ms) else { return };
-        if let Some(old_ms) = std::mem::replace(&mut log.roll_ms, at_ms) {
-            let was_set = self.timers.remove(&(old_ms, slot));
-            assert!(was_set, "a log knows its timer");
-        }
-        self.timers.extend(at_ms.map(|at_ms| (at_ms, slot)));
+        let Some(log) = core.logs.get_mut(slot) else { return };
+        log.roll.set(&mut self.timers, slot, at_ms);
     }
 
     fn first(&self, core: &StorageCore) -> Option<(i64, Slot)> {
@@ -69,12 +65,12 @@ impl RollSchedule {
 fn roll_ms(core: &StorageCore, log: &PartitionLog) -> Option<i64> {
     let config = &log.config;
     let deletes = config.delete && (config.retention_ms.is_some() || config.retention_bytes.is_some());
-    let unmoved = log.tail.get(log.tail_moved);
+    let unmoved = log.tail.first_unmoved();
     // Retention deletes an active segment too, so only compaction needs it to be closed.
     if !(config.compact || (deletes && unmoved.is_some())) {
         return None;
     }
-    let begun_ms = match log.segments.last().filter(|_| log.is_last_segment_active) {
+    let begun_ms = match log.segments.active() {
         Some(active) => active.begun_ms,
         None => core.wall_ms_at(unmoved?.arrived),
     };
@@ -94,13 +90,13 @@ fn roll(
         return Some(at_ms);
     }
     let log = core.logs.get_mut(slot)?;
-    if log.work.is_none() && log.first_unmoved().is_none() {
+    if log.work.task.is_none() && log.first_unmoved().is_none() {
         // The last few index entries are not written, because compaction makes a new index.
-        log.close_last_segment();
+        log.segments.close_last();
         compactions.check_soon(core, slot);
         return None;
     }
-    if !log.is_move_due && log.tail_moved < log.tail.len() {
+    if !log.work.is_due && log.tail.first_unmoved().is_some() {
         moves.schedule_move(core, slot);
     }
     Some(now_ms.saturating_add(RETRY_MS))

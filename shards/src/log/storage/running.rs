@@ -435,7 +435,7 @@ impl Storage {
             self.core.issue(StorageOp::List(slot), |op| DiskOp::ListFolder { op, partition });
             return false;
         }
-        if let Some(leftover) = &log.leftover {
+        if let Some(leftover) = &log.work.leftover {
             let todo = VecDeque::from([**leftover]);
             return self.mover.change_files(
                 &mut self.core,
@@ -446,15 +446,12 @@ impl Storage {
                 FileChangeEffect::Cleared,
             );
         }
-        let batch = log.tail.get(log.tail_moved).map(|batch| batch.lsn);
         if let Some(&noticed) = log.notes.front()
             && log.starts_with_note()
         {
             return noticed.lsn.chunk <= flushed && self.begin_note_task(slot, noticed);
         }
-        if batch.is_none_or(|batch| batch.chunk > flushed) {
-            return false;
-        }
+        let Some(batch) = log.tail.first_unmoved().filter(|b| b.lsn.chunk <= flushed) else { return false };
         if let Some(noticed) = log.early_start(flushed).filter(|_| self.core.is_running()) {
             return self.begin_note_task(slot, noticed);
         }
@@ -475,15 +472,17 @@ impl Storage {
                 return false;
             }
         };
-        if log.is_last_segment_active && matches!(log.index, IndexState::Unknown) {
+        if let Some(IndexState::Unknown) = log.segments.active_index() {
             return mover::begin_load_index(&mut self.core, &mut self.agenda, slot);
         }
-        if self.core.is_running() && !self.core.space.has_room_for(log.unmoved_bytes.min(PUT_BYTES_MAX)) {
+        if self.core.is_running()
+            && !self.core.space.has_room_for(log.tail.unmoved_bytes().min(PUT_BYTES_MAX))
+        {
             self.core.on_no_space(&partition);
             self.agenda.moves.park(&mut self.core, slot);
             return false;
         }
-        let arrived_ms = self.core.wall_ms_at(log.tail[log.tail_moved].arrived);
+        let arrived_ms = self.core.wall_ms_at(batch.arrived);
         mover::begin_move(&mut self.core, &mut self.agenda, slot, MoveLimits { flushed: upto, arrived_ms });
         false
     }

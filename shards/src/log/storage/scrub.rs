@@ -256,7 +256,7 @@ impl Scrubber {
         let Some(log) = core.logs.live(slot).filter(|_| !core.logs.is_frozen(slot)) else { return };
         let changes = log.changes;
         let what = match check {
-            ScrubTarget::Folder => ScrubStage::Folder(log.segments.clone()),
+            ScrubTarget::Folder => ScrubStage::Folder(log.segments.to_vec()),
             ScrubTarget::Segment(base) => {
                 let Ok(at) = log.segments.binary_search_by_key(&base, |segment| segment.base) else { return };
                 let (name, segment) = (log.name(&log.segments[at]), log.segments[at]);
@@ -320,7 +320,7 @@ impl Scrubber {
                     if core
                         .logs
                         .live(job.slot)
-                        .is_some_and(|log| log.is_last_segment_active && log.moved.end <= segment.end)
+                        .is_some_and(|log| log.segments.active().is_some() && log.moved.end <= segment.end)
                         || !self.is_check_current(core, &job)
                     {
                         return;
@@ -387,7 +387,7 @@ impl Scrubber {
             Ok(bytes) => Index::load(&name, &bytes, u64::MAX).bad.is_some(),
             Err(error) => error.is_corruption(),
         };
-        let is_idle = core.logs.live(job.slot).is_some_and(|log| log.work.is_none());
+        let is_idle = core.logs.live(job.slot).is_some_and(|log| log.work.task.is_none());
         if is_damaged && is_idle && core.logs.has_segment(job.slot, name) && self.is_check_current(core, &job)
         {
             tracing::warn!(partition = %name.partition, index = %name, "removing a damaged index; no record is affected");

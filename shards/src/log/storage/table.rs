@@ -63,10 +63,7 @@ impl LogTable {
     }
 
     pub fn has_segment(&self, slot: Slot, name: SegmentName) -> bool {
-        self.live(slot).is_some_and(|log| {
-            let at = log.segments.binary_search_by_key(&name.base, |segment| segment.base);
-            at.is_ok_and(|at| log.segments[at].generation == name.generation)
-        })
+        self.live(slot).is_some_and(|log| log.segments.position(&name).is_some())
     }
 
     /// Ends the appends to the segment at `base`, if it is the active one.
@@ -74,7 +71,7 @@ impl LogTable {
         if let Some(log) =
             self.get_mut(slot).filter(|log| log.segments.last().is_some_and(|last| last.base == base))
         {
-            log.close_last_segment();
+            log.segments.close_last();
         }
     }
 

@@ -77,8 +77,8 @@ impl FrameGatherer {
 
 /// Returns the write that appends the active segment's pending index entries. Call it before the segment is rolled.
 pub(super) fn close_index(log: &PartitionLog) -> Option<FilePut> {
-    let IndexState::Known(index) = &log.index else { return None };
-    let last = log.segments.last().filter(|_| log.is_last_segment_active)?;
+    let IndexState::Known(index) = log.segments.active_index()? else { return None };
+    let last = log.segments.active()?;
     put_index(&mut index.clone(), log.name(last))
 }
 
@@ -88,20 +88,19 @@ pub(super) fn prepare_move(log: &PartitionLog, limits: MoveLimits) -> Option<(Se
     let note = log.notes.front().map(|note| note.lsn);
     let mut batches = log
         .tail
-        .range(log.tail_moved..)
+        .unmoved()
         .take_while(|b| b.lsn.chunk <= limits.flushed && note.is_none_or(|note| b.lsn < note))
         .peekable();
     let first = batches.peek()?;
     let frame_bytes = |batch: &Bytes| (FRAME_HEADER_BYTES + batch.len()) as u64;
-    let growing = log.segments.last().copied().filter(|last| {
-        log.is_last_segment_active
-            && last.end == first.base
+    let growing = log.segments.active().copied().filter(|last| {
+        last.end == first.base
             && last.bytes + frame_bytes(&first.bytes) <= u64::from(log.config.segment_bytes)
             && limits.arrived_ms.saturating_sub(last.begun_ms) < log.segment_span_ms()
     });
     let is_new = growing.is_none();
-    let mut index = match (&log.index, is_new) {
-        (IndexState::Known(index), false) => index.clone(),
+    let mut index = match (log.segments.active_index(), is_new) {
+        (Some(IndexState::Known(index)), false) => index.clone(),
         _ => GrowingIndex::default(),
     };
     let mut segment = growing.unwrap_or(SegmentMeta {

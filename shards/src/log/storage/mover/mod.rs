@@ -25,7 +25,7 @@ use super::task::{
 };
 use super::writes::{MoveLimits, prepare_move};
 use crate::ids::Offset;
-use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
+use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::SEGMENT_HEADER_BYTES;
 use crate::log::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES, Index};
@@ -51,7 +51,7 @@ impl Mover {
         let PendingNote { lsn, note } = noticed;
         let log = core.logs.get(slot).expect("the caller found it");
         let (start, end) = (log.moved.start, log.moved.end);
-        let mut segments = log.segments.clone();
+        let mut segments = log.segments.to_vec();
         let mut removed = Vec::new();
         let (start, end) = match note {
             Note::Started { start: new } => {
@@ -132,7 +132,7 @@ impl Mover {
     fn issue_file_changes(&mut self, core: &mut StorageCore, slot: Slot) {
         loop {
             let log = core.logs.get_mut(slot).expect("a log with work is kept");
-            let Some(LogTask::FileChanges(change_files)) = log.work.as_deref_mut() else {
+            let Some(LogTask::FileChanges(change_files)) = log.work.task.as_deref_mut() else {
                 unreachable!("the caller found this work");
             };
             let Some(next) = change_files.next() else { return };
@@ -182,15 +182,11 @@ impl Mover {
             Ok(files) => files,
             Err(error) => return core.fail(FatalReason::FolderFailed { partition, error }),
         };
-        let known = |name: &SegmentName| {
-            let at = log.segments.binary_search_by_key(&name.base, |segment| segment.base).ok()?;
-            Some(at).filter(|&at| log.segments[at].generation == name.generation)
-        };
         let mut todo = VecDeque::new();
         let mut is_there = vec![false; log.segments.len()];
         for (file, bytes) in files.into_iter().filter(|&(file, bytes)| end_mark(file, bytes).is_none()) {
             let (FileName::Segment(name) | FileName::Index(name)) = file else { continue };
-            let Some(at) = known(&name) else {
+            let Some(at) = log.segments.position(&name) else {
                 // The log may still turn out to be damaged. This file could then
                 // be all that is left of the missing part, so it must stay.
                 if core.recovery_source() == Some(RecoverySource::Rebuilt) {
@@ -239,13 +235,13 @@ impl Mover {
                 scrubber.check_segment(core, slot, segment.base);
             }
             // A part of the segment is missing. Nothing may be written after the gap.
-            core.logs.get_mut(slot).expect("it was just found").is_last_segment_active = false;
+            core.logs.get_mut(slot).expect("it was just found").segments.close_last();
         }
         self.leftovers += todo.len();
         // A rebuild without a checkpoint must not find the files that are removed here.
         // Nor must it find those that a killed incarnation has removed. They are no longer
         // listed, but a power loss would bring them back unless the folder is synced.
-        core.logs.get_mut(slot).expect("it was just found").folder_unsynced = true;
+        core.logs.get_mut(slot).expect("it was just found").unsynced.folder = true;
         if self.change_files(core, agenda, slot, &[], todo, FileChangeEffect::CleanedUp) {
             agenda.requeue_if_pending(core, slot);
         }
@@ -388,7 +384,7 @@ pub(super) fn begin_load_index(core: &mut StorageCore, agenda: &mut Agenda, slot
     let has_entries = segment.bytes > SEGMENT_HEADER_BYTES as u64 + INTERVAL_BYTES;
     if is_clean && log.stray_files == StrayFiles::AsLeft && !has_entries {
         let index = GrowingIndex::resume(&Default::default(), &segment);
-        log.index = IndexState::Known(index);
+        log.segments.set_index(index);
         return true;
     }
     let file = FileName::Index(log.name(&segment));
@@ -400,7 +396,7 @@ pub(super) fn begin_load_index(core: &mut StorageCore, agenda: &mut Agenda, slot
 
 fn task_mut(core: &mut StorageCore, slot: Slot) -> &mut LogTask {
     let log = core.logs.get_mut(slot).expect("a log with work is kept");
-    log.work.as_deref_mut().expect("an operation belongs to a piece of work")
+    log.work.task.as_deref_mut().expect("an operation belongs to a piece of work")
 }
 
 pub(super) fn on_put(
@@ -446,7 +442,7 @@ fn end_move(
     let name = log.name(&work.segment);
     match work.failed {
         Some(error) if name.is_adopted() => {
-            log.leftover = Some(Box::new(FileChange::Remove(FileName::Index(name))));
+            log.work.leftover = Some(Box::new(FileChange::Remove(FileName::Index(name))));
             adoptions.on_link_failed(core, name, error);
             agenda.requeue_if_pending(core, slot);
             return;
@@ -455,8 +451,8 @@ fn end_move(
             let file = FileName::Segment(name);
             let kept = log.segments.last().filter(|_| !work.is_new).map(|last| last.bytes);
             let leftover = kept.map_or(FileChange::Remove(file), |bytes| FileChange::Cut(file, bytes));
-            log.leftover = Some(Box::new(leftover));
-            log.folder_unsynced |= work.is_new;
+            log.work.leftover = Some(Box::new(leftover));
+            log.unsynced.folder |= work.is_new;
             core.on_no_space(&file);
             agenda.requeue_if_pending(core, slot);
             return;
@@ -467,33 +463,25 @@ fn end_move(
         }
         None => {}
     }
-    let before = log.segment_bytes;
+    let count = log.segments.len();
+    log.segments.splice(&mut core.counts, count - usize::from(!work.is_new)..count, &[work.segment]);
     if work.is_new {
-        log.segments.push(work.segment);
-        log.segment_bytes += work.segment.bytes;
-        log.is_last_segment_active = !name.is_adopted();
-        log.folder_unsynced = true;
+        log.segments.open_last(IndexState::Known(work.index));
+        log.unsynced.folder = true;
     } else {
-        let last = log.segments.last_mut().expect("a segment grew");
-        log.segment_bytes += work.segment.bytes - last.bytes;
-        *last = work.segment;
+        log.segments.set_index(work.index);
     }
-    log.index = IndexState::Known(work.index);
     log.moved.lsn = work.upto;
     log.moved.end = work.end;
-    let from = log.unsynced_from.map_or(work.segment.base, |from| from.min(work.segment.base));
-    log.unsynced_from = Some(from);
-    let bytes = log.mark_moved_upto(work.upto);
-    let grown = log.segment_bytes - before;
+    log.unsynced.add(&work.segment);
+    let bytes = log.tail.mark_moved_upto(work.upto);
     let is_large = log.config.delete
-        && log.config.retention_bytes.is_some_and(|max| log.segment_bytes > max)
+        && log.config.retention_bytes.is_some_and(|max| log.segments.bytes() > max)
         && work.is_new;
     if is_large {
         agenda.retention.check_soon(slot);
     }
     backlog.release(bytes);
-    core.counts.segments += u64::from(work.is_new);
-    core.counts.segment_bytes += grown;
     core.counts.adopted_bytes += if name.is_adopted() { bytes } else { 0 };
     agenda.retention.schedule(core, slot);
     if work.is_new {
@@ -519,48 +507,36 @@ fn apply_effect(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, then: F
             log.stray_files = StrayFiles::Unknown;
             agenda.moves.search_folder(slot);
         }
-        FileChangeEffect::Cleared => log.leftover = None,
+        FileChangeEffect::Cleared => log.work.leftover = None,
         FileChangeEffect::IndexLoaded(index) => {
-            log.index = IndexState::Known(index);
+            log.segments.set_index(index);
             // After a crash, the previous content of the file may come back, unless the file is synced.
-            log.index_unsynced |= !is_clean;
+            log.unsynced.index |= !is_clean;
         }
         FileChangeEffect::NoteApplied { lsn, segments, start, end, grows } => {
             let noticed = log.notes.pop_front().expect("the note waits until it takes effect");
             assert_eq!(noticed.lsn, lsn, "notes take effect in order");
             log.changes = log.changes.wrapping_add(1);
-            let before = (log.segments.len(), log.segment_bytes);
-            let last = log.segments.last().map(|segment| segment.base);
-            log.folder_unsynced |= log.segments.len() != segments.len();
-            log.is_last_segment_active &= segments.last().map(|segment| segment.base) == last;
-            log.segments = segments;
-            log.recount();
+            log.unsynced.folder |= log.segments.len() != segments.len();
+            log.segments.splice(&mut core.counts, 0..log.segments.len(), &segments);
             // After an early start, the batches before the note must still be replayed.
-            if log.tail.get(log.tail_moved).is_none_or(|batch| lsn < batch.lsn) {
+            if log.tail.first_unmoved().is_none_or(|batch| lsn < batch.lsn) {
                 log.moved.lsn = lsn;
             }
             log.moved.start = start;
             log.moved.end = end;
-            log.dirty_from(end);
+            log.compaction.dirty_from(end);
             match grows {
                 ActiveSegmentEffect::AsBefore => {}
-                ActiveSegmentEffect::Closed => log.is_last_segment_active = false,
+                ActiveSegmentEffect::Closed => log.segments.close_last(),
                 ActiveSegmentEffect::Cut(index) => {
                     let cut = *log.segments.last().expect("the segment that was cut is there");
-                    log.is_last_segment_active = cut.generation == 0;
-                    log.folder_unsynced |= cut.is_adopted();
-                    log.index = IndexState::Known(index);
-                    log.index_unsynced = true;
-                    let from = log.unsynced_from.map_or(cut.base, |from| from.min(cut.base));
-                    log.unsynced_from = Some(from);
+                    log.segments.open_last(IndexState::Known(index));
+                    log.unsynced.folder |= cut.is_adopted();
+                    log.unsynced.index = true;
+                    log.unsynced.add(&cut);
                 }
             }
-            if !log.is_last_segment_active {
-                log.index = IndexState::Unknown;
-            }
-            let after = (log.segments.len(), log.segment_bytes);
-            core.counts.segments -= (before.0 - after.0) as u64;
-            core.counts.segment_bytes = core.counts.segment_bytes + after.1 - before.1;
             agenda.retention.schedule(core, slot);
             agenda.rolls.schedule(core, slot);
             agenda.compactions.check_soon(core, slot);
@@ -575,7 +551,7 @@ fn apply_effect(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, then: F
 /// The reader may have cached data of these segments again while their files were changing.
 fn notify_reader(core: &mut StorageCore, slot: Slot, segments: &[SegmentMeta]) {
     let log = core.logs.get(slot).expect("the caller found it");
-    for old in &log.segments {
+    for old in log.segments.iter() {
         let at = segments.binary_search_by_key(&old.base, |new| new.base).ok();
         match at.map(|at| &segments[at]).filter(|new| new.generation == old.generation) {
             None => core.reader.forget(log.name(old)),

@@ -32,7 +32,7 @@ impl Mover {
         result: Result<Bytes, DiskError>,
     ) {
         let log = core.logs.get(slot).expect("a log with work is kept");
-        let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
+        let Some(LogTask::Seek(seek)) = log.task() else { unreachable!("the caller saw it") };
         let segment = log.segments[seek.at];
         let name = log.name(&segment);
         let file = FileName::Segment(name);
@@ -118,7 +118,7 @@ impl Mover {
         };
         let TruncationScan { lsn, end, at, .. } = *seek;
         let log = core.logs.get(slot).expect("a log with work is kept");
-        let (mut segments, start) = (log.segments.clone(), log.moved.start.min(end));
+        let (mut segments, start) = (log.segments.to_vec(), log.moved.start.min(end));
         let removed: Vec<SegmentMeta> = segments.drain(at + 1..).collect();
         segments[at].end = end;
         core.reader.forget(log.name(&segments[at]));
@@ -150,7 +150,7 @@ impl Mover {
         let TruncationScan { lsn, end, at, mut index, .. } = *seek;
         let log = core.logs.get(slot).expect("a log with work is kept");
         let name = log.name(&segment);
-        let mut segments = log.segments.clone();
+        let mut segments = log.segments.to_vec();
         let removed: Vec<SegmentMeta> = segments.drain(at + 1..).collect();
         let cut = segments.last_mut().expect("the segment that is cut stays");
         cut.bytes = position;
@@ -194,7 +194,7 @@ impl Mover {
         };
         let TruncationScan { lsn, end, at, .. } = *seek;
         let log = core.logs.get(slot).expect("a log with work is kept");
-        let mut segments = log.segments.clone();
+        let mut segments = log.segments.to_vec();
         let is_taken_whole = log.notes.iter().any(|noticed| match noticed.note {
             Note::Started { start } => start >= end,
             Note::Dropped => true,
@@ -218,7 +218,7 @@ impl Mover {
 
 pub(super) fn on_seek_index(core: &mut StorageCore, slot: Slot, result: Result<Bytes, DiskError>) {
     let log = core.logs.get(slot).expect("a log with work is kept");
-    let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
+    let Some(LogTask::Seek(seek)) = log.task() else { unreachable!("the caller saw it") };
     let segment = log.segments[seek.at];
     let index = Index::load(&log.name(&segment), &result.unwrap_or_default(), segment.bytes).index;
     let position = index.position_for(seek.end);
@@ -232,7 +232,7 @@ pub(super) fn on_seek_index(core: &mut StorageCore, slot: Slot, result: Result<B
 
 fn continue_seek(core: &mut StorageCore, slot: Slot) {
     let log = core.logs.get(slot).expect("a log with work is kept");
-    let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
+    let Some(LogTask::Seek(seek)) = log.task() else { unreachable!("the caller saw it") };
     let segment = log.segments[seek.at];
     let file = FileName::Segment(log.name(&segment));
     let position = seek.position;

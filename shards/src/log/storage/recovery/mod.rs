@@ -28,7 +28,7 @@ use super::core::StorageCore;
 use super::disk_queue::StorageOp;
 use super::handoff::LogHandoffs;
 use super::index::IndexState;
-use super::log::{PartitionLog, StrayFiles, TailBatch};
+use super::log::{CompactionProgress, PartitionLog, Segments, StrayFiles, TailBatch};
 use super::scrub::Scrubber;
 use super::{RecoverySource, RepairEvent, StorageEvent, StorageReport};
 use crate::batch::BatchHeader;
@@ -37,7 +37,6 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId, ShardId};
 use crate::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogState, ReplayStart};
 use crate::log::disk::{DiskEvent, DiskOp, FileName};
 use crate::log::journal::{Journal, JournalStart, OnDamage, RecoveryReport};
-use crate::log::segment::SegmentMeta;
 use crate::log::{FatalReason, Lsn, Note, Slot};
 use crate::marks::{self, RareBranch};
 use crate::transaction::ledger::Entry;
@@ -335,42 +334,30 @@ impl StorageRecovery {
         log.end = state.end;
         log.moved.start = state.start;
         log.moved.end = state.end;
-        (log.cleaned, log.cleaned_stored) = (state.cleaned, state.cleaned);
-        log.segments = std::mem::take(&mut state.segments);
-        log.recount();
+        log.compaction = CompactionProgress::restored(state.cleaned);
+        log.segments = Segments::new(std::mem::take(&mut state.segments));
         // A damaged segment may hold truncated batches behind its end.
         let damaged_to = damage.as_ref().and_then(|damage| damage.holes.last()).map(|hole| hole.end);
-        let may_grow = |last: &SegmentMeta| last.generation == 0 && damaged_to < Some(last.base);
-        log.is_last_segment_active = !is_rebuilt && log.segments.last().is_some_and(may_grow);
-        if !is_rebuilt
-            && !log.is_last_segment_active
-            && log.segments.last().is_some_and(|last| last.generation == 0)
-        {
-            marks::reach(RareBranch::DamagedSegmentClosed);
+        match log.segments.last().filter(|last| !is_rebuilt && last.generation == 0) {
+            Some(last) if damaged_to < Some(last.base) => log.segments.open_last(IndexState::Unknown),
+            Some(_) => marks::reach(RareBranch::DamagedSegmentClosed),
+            None => {}
         }
-        log.index = IndexState::Unknown;
         log.has_unconfirmed_epochs = (is_rebuilt && applier.core.is_repair_enabled)
             || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));
         log.stray_files = if is_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };
         if is_rebuilt {
             // It is not known which parts of a rebuilt log are durable.
-            log.unsynced_from = log.segments.first().map(|segment| segment.base);
-            log.folder_unsynced = true;
+            log.unsynced.from = log.segments.first().map(|segment| segment.base);
+            log.unsynced.folder = true;
         }
-        applier.core.counts.segments += log.segments.len() as u64;
-        applier.core.counts.segment_bytes += log.segment_bytes;
-        let slot = applier.core.logs.add(log);
+        let first = log.segments.first().map_or(Offset::ZERO, |first| first.base);
+        let slot = applier.core.add_log(log);
         applier.agenda.retention.schedule(applier.core, slot);
         *self.replayed(slot) = LogReplayState::of(&state);
         if self.homes.has_won_dispute(state.partition) {
             self.replayed(slot).in_segments = Some(holes.first().map_or(state.end, |hole| hole.end));
         }
-        let first = applier
-            .core
-            .logs
-            .get(slot)
-            .and_then(|log| log.segments.first())
-            .map_or(Offset::ZERO, |first| first.base);
         let is_start_unknown = is_rebuilt && state.start < first;
         applier.core.events.push_back(StorageEvent::Restored { slot, state: Box::new(state) });
         if let Some(mut damage) = damage {

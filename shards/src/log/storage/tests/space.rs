@@ -335,7 +335,7 @@ fn dead_bytes_are_reported_in_full_for_a_file_that_the_journal_still_has() {
         let journal = files.iter().filter(|(name, _)| matches!(name, FileName::Journal(_)));
         cases += journal.filter(|(_, file)| is_adopted(&file.content)).count();
         let shared_bytes = BTreeSet::from_iter(names.iter().map(|name| name.generation)).len() * FILE_BYTES;
-        let segments = node.rig.storage.core.logs.iter_mut().flat_map(|log| &log.segments);
+        let segments = node.rig.storage.core.logs.iter_mut().flat_map(|log| log.segments.iter());
         let live_bytes: u64 = segments.filter(|it| it.is_adopted()).map(|segment| segment.bytes).sum();
         assert_eq!(node.rig.space.unwrap().dead_bytes(), shared_bytes as u64 - live_bytes);
     }
