@@ -318,10 +318,13 @@ impl Storage {
         let Self { core, agenda, backlog, adoptions, removals, damages, scrubber, .. } = self;
         match (what, event) {
             (StorageOp::Put(slot), DiskEvent::Written { result, .. } | DiskEvent::Done { result, .. }) => {
-                mover::on_put(core, agenda, backlog, adoptions, slot, result);
+                mover::on_put(core, agenda, backlog, adoptions, slot, result.err());
             }
             (StorageOp::PutIndex(slot), DiskEvent::Written { result, .. }) => {
-                mover::on_put_index(core, agenda, backlog, adoptions, slot, result)
+                if let Err(error) = result {
+                    tracing::warn!(%error, "index entries were not written; the index will have a gap");
+                }
+                mover::on_put(core, agenda, backlog, adoptions, slot, None);
             }
             (StorageOp::List(slot), DiskEvent::FolderListed { result, .. }) => {
                 self.mover.on_listed(core, agenda, damages, scrubber, slot, result)

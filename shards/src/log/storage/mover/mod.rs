@@ -15,13 +15,12 @@ use super::backlog::Backlog;
 use super::core::StorageCore;
 use super::damage::Damages;
 use super::disk_queue::{RecycleStep, StorageOp};
-use super::index::{GrowingIndex, IndexState};
+use super::index::{FilePut, GrowingIndex, IndexState};
 use super::log::{PendingNote, StrayFiles};
 use super::recycling::Recycler;
 use super::scrub::Scrubber;
 use super::task::{
-    ActiveSegmentEffect, FileChange, FileChangeEffect, FileChanges, LogTask, SegmentMove, TruncationScan,
-    end_mark,
+    ActiveSegmentEffect, FileChange, FileChangeEffect, FileChanges, LogTask, TruncationScan, end_mark,
 };
 use super::writes::{MoveLimits, prepare_move};
 use crate::ids::Offset;
@@ -151,12 +150,8 @@ impl Mover {
                 }
                 FileChange::MarkEnd(mark) => {
                     let file = FileName::Index(mark);
-                    core.issue(StorageOp::FileChanges(slot, file), |op| DiskOp::Put {
-                        op,
-                        file,
-                        position: 0,
-                        parts: Vec::new(),
-                    });
+                    let put = FilePut { file, position: 0, parts: Vec::new() };
+                    core.issue(StorageOp::FileChanges(slot, file), |op| put.into_op(op));
                 }
                 FileChange::Cut(file, len) => {
                     core.issue(StorageOp::FileChanges(slot, file), |op| DiskOp::Cut { op, file, len });
@@ -399,44 +394,21 @@ fn task_mut(core: &mut StorageCore, slot: Slot) -> &mut LogTask {
     log.work.task.as_deref_mut().expect("an operation belongs to a piece of work")
 }
 
+/// Handles the end of one of a move's writes. `failed` is the error of the write to the segment.
 pub(super) fn on_put(
     core: &mut StorageCore,
     agenda: &mut Agenda,
     backlog: &mut Backlog,
     adoptions: &mut Adoptions,
     slot: Slot,
-    result: Result<(), DiskError>,
+    failed: Option<DiskError>,
 ) {
     let LogTask::Move(work) = task_mut(core, slot) else { unreachable!("a put belongs to a move") };
-    work.failed = result.err();
+    work.failed = work.failed.or(failed);
     work.in_flight -= 1;
-    end_move(core, agenda, backlog, adoptions, slot);
-}
-
-pub(super) fn on_put_index(
-    core: &mut StorageCore,
-    agenda: &mut Agenda,
-    backlog: &mut Backlog,
-    adoptions: &mut Adoptions,
-    slot: Slot,
-    result: Result<(), DiskError>,
-) {
-    let LogTask::Move(work) = task_mut(core, slot) else { unreachable!("a put belongs to a move") };
-    work.in_flight -= 1;
-    if let Err(error) = result {
-        tracing::warn!(%error, "index entries were not written; the index will have a gap");
+    if work.in_flight > 0 {
+        return;
     }
-    end_move(core, agenda, backlog, adoptions, slot);
-}
-
-fn end_move(
-    core: &mut StorageCore,
-    agenda: &mut Agenda,
-    backlog: &mut Backlog,
-    adoptions: &mut Adoptions,
-    slot: Slot,
-) {
-    let LogTask::Move(SegmentMove { in_flight: 0, .. }) = task_mut(core, slot) else { return };
     let LogTask::Move(work) = agenda.moves.take_task(core, slot) else { unreachable!("it was just seen") };
     let log = core.logs.get_mut(slot).expect("a log with work is kept");
     let name = log.name(&work.segment);

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::{Mover, task_mut};
 use crate::ids::Offset;
 use crate::log::disk::{DiskError, DiskOp, FileName, SegmentName};
-use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{SEGMENT_HEADER_BYTES, Seed};
 use crate::log::segment::index::Index;
 use crate::log::segment::scan::{FrameCheckLevel, ScanResult, Scanner};
@@ -21,6 +20,20 @@ use crate::log::storage::task::{
 };
 use crate::log::{FatalReason, Note, Slot};
 use crate::marks::{self, RareBranch};
+
+/// Where the scan has found that a segment ends after the truncation.
+enum CutPoint {
+    /// At this position in the file, and at this offset.
+    Found(u64, Offset),
+    /// The file ends at this position, before the offset.
+    ///
+    /// For example, the log was truncated to 100 and then to 50 before a restart. Replaying the truncation to 100 only
+    /// updates the segment's metadata and closes it to appends. Replaying the truncation to 50 then fixes the file.
+    PastFileEnd(u64),
+    /// Damage hides the place. The file keeps its length, and is written anew without the batches behind the new end.
+    /// Until then, a hole keeps reads from running on into them.
+    InDamage,
+}
 
 impl Mover {
     pub(super) fn on_seek_window(
@@ -68,149 +81,93 @@ impl Mover {
         };
         let position = scanner.position();
         let ends_between = is_there && seek_from + window.len() as u64 == position;
-        match found {
-            _ if is_misled => seek_without_hint(core, slot),
-            ScanResult::Frame(frame) => {
-                self.truncate_segment(core, agenda, slot, frame.position, segment, frame.base.min(end))
-            }
+        let point = match found {
+            _ if is_misled => return seek_without_hint(core, slot),
+            ScanResult::Frame(frame) => CutPoint::Found(frame.position, frame.base.min(end)),
             ScanResult::Incomplete { need } if !is_cut_short => {
                 let LogTask::Seek(seek) = task_mut(core, slot) else { unreachable!("it was just seen") };
                 seek.reached = reached;
                 seek.position = position;
                 seek.need = need;
-                continue_seek(core, slot);
+                return continue_seek(core, slot);
             }
             // An earlier incarnation has already truncated the file at
             // this position. What it wrote afterwards is incomplete.
-            _ if reached == Some(end) => self.truncate_segment(core, agenda, slot, position, segment, end),
-            _ if hint.is_some() => seek_without_hint(core, slot),
+            _ if reached == Some(end) => CutPoint::Found(position, end),
+            _ if hint.is_some() => return seek_without_hint(core, slot),
             // Compaction has removed the batch that ended at this offset. A compacted segment
             // is durable as a whole before it is used, and only truncations shorten it. So a
             // file that ends between two batches was truncated, perhaps by this very note.
             ScanResult::End | ScanResult::Incomplete { .. } if segment.compactions() > 0 && ends_between => {
-                self.truncate_segment(core, agenda, slot, position, segment, end);
+                CutPoint::Found(position, end)
             }
             // An earlier incarnation has truncated the file further, because of a later
             // note. This note is still to be applied, and will find its own position.
-            _ if core.logs.has_pending_truncation(slot, end) => {
-                self.truncate_past_file_end(core, agenda, slot, position)
-            }
+            _ if core.logs.has_pending_truncation(slot, end) => CutPoint::PastFileEnd(position),
             _ if core.is_recovering() => {
                 let _ = agenda.moves.take_task(core, slot);
-                agenda.moves.park(core, slot);
+                return agenda.moves.park(core, slot);
             }
-            _ if core.is_repair_enabled => self.truncate_damaged(core, agenda, damages, slot),
-            _ => core.fail(FatalReason::SegmentDamaged { file, position, what: "there is no valid batch" }),
-        }
+            _ if core.is_repair_enabled => CutPoint::InDamage,
+            _ => {
+                let what = "there is no valid batch";
+                return core.fail(FatalReason::SegmentDamaged { file, position, what });
+            }
+        };
+        self.truncate(core, agenda, damages, slot, point);
     }
 
-    /// Applies a truncation to a segment in which damage hides the place to cut at. The file keeps its length, and is
-    /// written anew without the batches behind the new end. Until then, a hole keeps reads from running on into them.
-    fn truncate_damaged(
+    /// Truncates the segment that was scanned, and removes all later segments.
+    fn truncate(
         &mut self,
         core: &mut StorageCore,
         agenda: &mut Agenda,
         damages: &mut Damages,
         slot: Slot,
-    ) {
-        let LogTask::Seek(seek) = agenda.moves.take_task(core, slot) else {
-            unreachable!("the caller saw it")
-        };
-        let TruncationScan { lsn, end, at, .. } = *seek;
-        let log = core.logs.get(slot).expect("a log with work is kept");
-        let (mut segments, start) = (log.segments.to_vec(), log.moved.start.min(end));
-        let removed: Vec<SegmentMeta> = segments.drain(at + 1..).collect();
-        segments[at].end = end;
-        core.reader.forget(log.name(&segments[at]));
-        marks::reach(RareBranch::TruncationInDamage);
-        damages.on_damaged(core, agenda, slot, &segments[at], Offset(end.0 - 1)..end);
-        let then =
-            FileChangeEffect::NoteApplied { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
-        if self.change_files(core, agenda, slot, &removed, VecDeque::new(), then) {
-            agenda.requeue_if_pending(core, slot);
-        }
-    }
-
-    /// Truncates `segment` to `position` bytes and removes all later segments. The segment's end offset becomes
-    /// `segment_end`.
-    ///
-    /// Call this once the scan of the segment has found the truncation point.
-    fn truncate_segment(
-        &mut self,
-        core: &mut StorageCore,
-        agenda: &mut Agenda,
-        slot: Slot,
-        position: u64,
-        segment: SegmentMeta,
-        segment_end: Offset,
+        point: CutPoint,
     ) {
         let LogTask::Seek(seek) = agenda.moves.take_task(core, slot) else {
             unreachable!("the caller saw it")
         };
         let TruncationScan { lsn, end, at, mut index, .. } = *seek;
         let log = core.logs.get(slot).expect("a log with work is kept");
-        let name = log.name(&segment);
-        let mut segments = log.segments.to_vec();
-        let removed: Vec<SegmentMeta> = segments.drain(at + 1..).collect();
-        let cut = segments.last_mut().expect("the segment that is cut stays");
-        cut.bytes = position;
-        cut.end = segment_end;
-        index.truncate(position);
-        let growing = GrowingIndex::resume(&index, cut);
-        let index_bytes = growing.bytes;
-        let start = log.moved.start.min(end);
-        let todo = if name.is_adopted() {
-            VecDeque::from([FileChange::MarkEnd(SegmentName { base: segment_end, ..name })])
-        } else {
-            VecDeque::from([
-                FileChange::Cut(FileName::Segment(name), position),
-                FileChange::Cut(FileName::Index(name), index_bytes),
-            ])
-        };
-        core.reader.cut(name, position);
-        let then = FileChangeEffect::NoteApplied {
-            lsn,
-            segments,
-            start,
-            end,
-            grows: ActiveSegmentEffect::Cut(growing),
-        };
-        self.change_files(core, agenda, slot, &removed, todo, then);
-    }
-
-    /// Replays a truncation to an offset that the segment file no longer reaches.
-    ///
-    /// For example, the log was truncated to 100 and then to 50 before a restart. Replaying the truncation to 100 only
-    /// updates the segment's metadata and closes it to appends. Replaying the truncation to 50 then fixes the file.
-    fn truncate_past_file_end(
-        &mut self,
-        core: &mut StorageCore,
-        agenda: &mut Agenda,
-        slot: Slot,
-        position: u64,
-    ) {
-        let LogTask::Seek(seek) = agenda.moves.take_task(core, slot) else {
-            unreachable!("the caller saw it")
-        };
-        let TruncationScan { lsn, end, at, .. } = *seek;
-        let log = core.logs.get(slot).expect("a log with work is kept");
-        let mut segments = log.segments.to_vec();
+        let (mut segments, start) = (log.segments.to_vec(), log.moved.start.min(end));
+        let (name, cut) = (log.name(&segments[at]), &mut segments[at]);
         let is_taken_whole = log.notes.iter().any(|noticed| match noticed.note {
             Note::Started { start } => start >= end,
             Note::Dropped => true,
             Note::Truncated { .. } => false,
         });
-        let removed: Vec<SegmentMeta> = segments.drain(at + usize::from(!is_taken_whole)..).collect();
-        if !is_taken_whole {
-            let name = log.name(&segments[at]);
-            segments[at].bytes = position;
-            segments[at].end = end;
-            core.reader.forget(name);
+        let (mut kept, mut todo, mut grows) = (at + 1, VecDeque::new(), ActiveSegmentEffect::Closed);
+        match point {
+            CutPoint::Found(position, segment_end) => {
+                (cut.bytes, cut.end) = (position, segment_end);
+                index.truncate(position);
+                let growing = GrowingIndex::resume(&index, cut);
+                if name.is_adopted() {
+                    todo.push_back(FileChange::MarkEnd(SegmentName { base: segment_end, ..name }));
+                } else {
+                    todo.push_back(FileChange::Cut(FileName::Segment(name), position));
+                    todo.push_back(FileChange::Cut(FileName::Index(name), growing.bytes));
+                }
+                core.reader.cut(name, position);
+                grows = ActiveSegmentEffect::Cut(growing);
+            }
+            CutPoint::PastFileEnd(_) if is_taken_whole => kept = at,
+            CutPoint::PastFileEnd(position) => {
+                (cut.bytes, cut.end) = (position, end);
+                core.reader.forget(name);
+            }
+            CutPoint::InDamage => {
+                cut.end = end;
+                core.reader.forget(name);
+                marks::reach(RareBranch::TruncationInDamage);
+                damages.on_damaged(core, agenda, slot, cut, Offset(end.0 - 1)..end);
+            }
         }
-        let start = log.moved.start.min(end);
-        let then =
-            FileChangeEffect::NoteApplied { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
-        if self.change_files(core, agenda, slot, &removed, VecDeque::new(), then) {
+        let removed = segments.split_off(kept);
+        let then = FileChangeEffect::NoteApplied { lsn, segments, start, end, grows };
+        if self.change_files(core, agenda, slot, &removed, todo, then) {
             agenda.requeue_if_pending(core, slot);
         }
     }
