@@ -109,6 +109,29 @@ fn the_longest_log_is_repaired_from_the_end_of_shorter_ones_that_are_damaged_too
     world.assert_whole();
 }
 
+#[test]
+fn a_log_that_lost_its_checkpoint_and_its_last_batch_does_not_claim_the_epoch_that_it_led() {
+    let mut world = World::new(RecordLocation::Segments, 10);
+    world.cut_off(A);
+    // The marks of these epochs take the place of the batches in the journal.
+    let has_batch = |(file, bytes): (&FileName, &Vec<u8>)| {
+        matches!(file, FileName::Journal(_)) && find(bytes, &numbered(9)).is_some()
+    };
+    while world.files(A).iter().any(has_batch) {
+        assert!(world.state.leader_epoch.0 < 1000, "the journal keeps the batch");
+        world.lead(A);
+        world.direct(A, crate::repair::ShardCommand::Verify);
+        world.pass(SECOND / 10);
+    }
+    world.crash(&[C, B, A]);
+    world.cut_off.clear();
+    world.files(A).remove(&FileName::Checkpoint);
+    world.damage_segment(A, &numbered(9), InjectedDamage::Cut);
+    world.start_up(&ALL);
+    world.pass(3 * SECOND);
+    world.assert_whole();
+}
+
 /// This is figure 8 of the Raft paper.
 #[test]
 fn a_record_that_a_later_leader_committed_outranks_an_older_disk_with_a_record_of_a_later_epoch() {

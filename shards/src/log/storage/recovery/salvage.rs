@@ -54,6 +54,13 @@ impl StorageRecovery {
         let Some(slot) = core.logs.slot(partition) else { return };
         let log = self.replayed(slot);
         log.is_replicated = true;
+        // Without a checkpoint, only a batch in the journal shows that the segments have not lost their end. A shorter
+        // log that claims the epoch would outrank whole ones.
+        let is_end_known = log.has_replayed_batch
+            || !matches!(core.recovery_source(), Some(RecoverySource::Rebuilt | RecoverySource::New));
+        if matches!(mark, Mark::Joined(_)) && !is_end_known {
+            return;
+        }
         // Behind damage, a mark may speak of records that are not the ones in this log.
         if lsn > log.noted && !log.may_have_lost_entries {
             if let Mark::Committed(offset) = mark {
