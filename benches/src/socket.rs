@@ -89,6 +89,7 @@ impl BrokerSocket {
     fn open(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
         let tcp = || {
             let tcp = TcpStream::connect_timeout(&address, timeout.min(CONNECT_TIMEOUT))?;
+            highwater::shards::reactor::keepalive::enable(&tcp)?;
             tcp.set_nodelay(true).map(|()| tcp)
         };
         let Some((config, name)) = TLS.get() else { return Ok(tcp()?.into()) };

@@ -161,7 +161,8 @@ fn open(address: &str, timeout: Duration) -> Result<TcpStream, Failure> {
                 let prepared = stream
                     .set_read_timeout(Some(timeout + ANSWER_GRACE))
                     .and_then(|()| stream.set_write_timeout(Some(timeout)))
-                    .and_then(|()| stream.set_nodelay(true));
+                    .and_then(|()| stream.set_nodelay(true))
+                    .and_then(|()| Ok(highwater_shards::reactor::keepalive::enable(&stream)?));
                 return prepared.map(|()| stream).map_err(|e| unreachable(&e));
             }
             Err(e) => last = e,

@@ -461,5 +461,6 @@ fn listen_admin(address: SocketAddr) -> Result<std::net::TcpListener, NodeError>
     let failed = |error: std::io::Error| NodeError::Admin { address, reason: error.to_string() };
     let listener = std::net::TcpListener::bind(address).map_err(failed)?;
     listener.set_nonblocking(true).map_err(failed)?;
+    highwater_shards::reactor::keepalive::enable(&listener).map_err(|error| failed(error.into()))?;
     Ok(listener)
 }

@@ -108,6 +108,7 @@ impl MemberLink {
         }
         let stream = TcpStream::from(socket);
         stream.set_nodelay(true)?;
+        highwater::shards::reactor::keepalive::enable(&stream)?;
         Ok(stream.into())
     }
 

@@ -522,7 +522,8 @@ fn bind(
     if share != PortSharing::Alone {
         sockopt::set_socket_reuseport(&socket, true).map_err(failed)?;
     }
-    // Accepted sockets inherit this option.
+    // Accepted sockets inherit these options.
+    super::keepalive::enable(&socket).map_err(failed)?;
     sockopt::set_tcp_nodelay(&socket, true).map_err(failed)?;
     rustix::net::bind(&socket, &address).map_err(failed)?;
     rustix::net::listen(&socket, i32::try_from(backlog).unwrap_or(i32::MAX)).map_err(failed)?;

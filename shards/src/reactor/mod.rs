@@ -13,6 +13,8 @@ pub mod clock;
 pub mod glommio;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod handover;
+#[doc(hidden)]
+pub mod keepalive;
 mod lifecycle;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod mailbox;

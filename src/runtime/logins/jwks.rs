@@ -157,6 +157,7 @@ async fn fetch(url: &Uri, tls: Option<TlsConnector>) -> JwksResult {
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
     let port = url.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
     let stream = TcpStream::connect((host, port)).await?;
+    highwater_shards::reactor::keepalive::enable(&stream)?;
     match tls {
         Some(tls) => get(url, tls.connect(host.to_owned().try_into()?, stream).await?).await,
         None => get(url, stream).await,
