@@ -51,7 +51,7 @@ const PACKAGES: [Package; 2] = [
             ("marks", Pure(0)),
             ("quorum", Pure(0)),
             ("repair", Pure(0)),
-            ("sort", Pure(0)),
+            ("sort", "round_trip", Pure(0)),
             ("spares", Pure(0)),
             ("stats", Pure(0)),
             ("tier", Pure(0)),

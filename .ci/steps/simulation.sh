@@ -21,7 +21,7 @@ patches() {
 # The checks still find each planted bug of a group of worlds.
 planted() {
   case $1 in
-    storage) set -- log raft damage forgetting aimed space ;;
+    storage) set -- log raft regions damage forgetting aimed space ;;
     replication) set -- cluster quorum users metadata balancing ;;
     clients) set -- producers groups transactions handles ;;
     applications) set -- services queues bucket mirror ;;

@@ -39,6 +39,8 @@ pub mod reactor;
 pub mod refusals;
 #[doc(hidden)]
 pub mod repair;
+#[doc(hidden)]
+pub mod round_trip;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod shard;
 #[doc(hidden)]

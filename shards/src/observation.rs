@@ -96,6 +96,8 @@ pub struct Observation {
     pub replicas: Vec<Replica>,
     /// The replication streams on which the shard is the leader.
     pub streams: Vec<Stream>,
+    /// The follower of each stream that is connected and has acknowledged nothing for some seconds, with that time.
+    pub silent_streams: Vec<(NodeId, Duration)>,
     /// Timelines of the appends sampled in the last few seconds, oldest first.
     pub traces: Vec<Trace>,
 }

@@ -34,6 +34,8 @@ pub enum ShardCommand {
     Vetoes(Vec<(PartitionId, Veto)>),
     /// Precedes the assignments of partitions that this node leads and has to drain.
     Successions(Vec<(PartitionId, Succession)>),
+    /// Sets the time to add to a wait for one answer of the farthest node.
+    Slack(Duration),
     /// Checks all segments now, and replaces the checkpoint.
     Verify,
     /// Gives up the records of a partition that no running replica has. Only its elected leader acts on this.

@@ -9,11 +9,12 @@
 //!
 //! - The node is registered and unfenced, and the controller has not begun to fence it.
 //! - The node and a majority of voters have each acknowledged a recent Raft message. A message is recent if the
-//!   controller sent it within the last minimum election timeout.
+//!   controller sent it within the last minimum election timeout. Between far nodes the slack of their round trip is
+//!   added, for the majority up to a second such timeout. A lease itself is equally long on all nodes.
 //! - The controller has applied its own [`TakeControl`] command, so it knows which nodes earlier controllers fenced.
 //!
-//! A deposed controller therefore stops granting leases within one such timeout. If the node or the controller is
-//! isolated, the node stops leading within that timeout plus one lease. The controller's own lease starts when it sent
+//! A deposed controller therefore stops granting leases within that time. If the node or the controller is
+//! isolated, the node stops leading within that time plus one lease. The controller's own lease starts when it sent
 //! the last message that a majority acknowledged.
 //!
 //! No safety guarantee depends on the lease. A node can be fenced while its lease is valid, so a partition may briefly

@@ -8,8 +8,8 @@
 //! once the log entry commits. A fenced node that is alive unfences itself.
 //!
 //! 1. A node that is silent for [`SILENCE_MAX`] is fenced, regardless of gossip.
-//! 2. A node that gossip reports dead is fenced after a shorter silence: the minimum election timeout. The report alone
-//!    is not enough, because the network may be blocking only gossip.
+//! 2. A node that gossip reports dead is fenced after a shorter silence: the minimum election timeout, and the slack
+//!    for the farthest node. The report alone is not enough, because the network may be blocking only gossip.
 //! 3. A node that announces that it is leaving is fenced without delay.
 //! 4. A hint concerns one incarnation (one run) of a node. It is ignored once a later incarnation has registered.
 //! 5. The timeout of rule 2 doubles each time that rule fences the node, up to the timeout of rule 1. This protects a

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use highwater_shards::ids::{NodeId, ProducerEpoch, ProducerId};
 use highwater_shards::reactor::outside::Gate;
+use highwater_shards::round_trip::RoundTrip;
 use highwater_shards::time::Instant;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -74,6 +75,8 @@ pub struct RemoteEnv {
     pub overdue: Arc<Notify>,
     /// The place among the nodes of the one that is asked first.
     pub preferred: AtomicUsize,
+    /// The round trip to the node that gives the metadata.
+    pub round_trip: watch::Receiver<RoundTrip>,
     /// Asks for the metadata of one more topic, or without one whether any node answers.
     pub lookups: mpsc::UnboundedSender<MetadataLookup>,
     /// Ends the task that refreshes the metadata, which all handles take for a stop.
@@ -121,6 +124,11 @@ impl HandleEnv {
 
     pub fn random(&self) -> Result<u128> {
         self.world.random().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))
+    }
+
+    /// Returns the time to add to a wait for one answer of a far cluster. A node's handles ask their own node.
+    pub fn slack(&self) -> Duration {
+        self.remote.as_ref().map_or(Duration::ZERO, |remote| remote.round_trip.borrow().slack())
     }
 
     pub fn may_block(&self) -> bool {
@@ -202,7 +210,7 @@ impl HandleEnv {
             Some(remote) => self.answering_connection(remote).await?,
             None => self.connection(self.node),
         };
-        connection.call(versions, timeout, request).await.map_err(|why| {
+        connection.call(versions, timeout + self.slack(), request).await.map_err(|why| {
             let error = Error::from(why.failure);
             if why.was_sent { error.unknown() } else { error }
         })

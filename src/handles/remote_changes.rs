@@ -117,7 +117,10 @@ pub async fn lock_duration(env: &Arc<HandleEnv>, group: &str) -> Option<Duration
         configuration_keys: Some(vec![LOCK_DURATION.into()]),
     }];
     let request = DescribeConfigsRequest { resources, ..Default::default() };
-    let response = env.timeout(SETTING_TIMEOUT, env.call_any(1..=4, SETTING_TIMEOUT, request)).await?.ok()?;
+    let response = env
+        .timeout(SETTING_TIMEOUT + 3 * env.slack(), env.call_any(1..=4, SETTING_TIMEOUT, request))
+        .await?
+        .ok()?;
     let mut configs = response.results.into_iter().flat_map(|returned| returned.configs);
     let value = configs.find(|config| config.name == LOCK_DURATION)?.value?;
     value.parse().ok().map(Duration::from_millis)
@@ -151,7 +154,7 @@ pub async fn open_queue(env: &Arc<HandleEnv>, group: &str, topic: &Topic) -> Res
     };
     // Otherwise the member's session expires.
     let leave = ShareGroupHeartbeatRequest { member_epoch: LEAVE_GROUP_EPOCH, ..join };
-    let _ = coordinator.try_once(leave, env.now() + LEAVE_TIMEOUT).await;
+    let _ = coordinator.try_once(leave, env.now() + LEAVE_TIMEOUT + env.slack()).await;
     outcome
 }
 

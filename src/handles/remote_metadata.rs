@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use highwater_shards::ids::{LeaderEpoch, NodeId, TopicId};
+use highwater_shards::round_trip::RoundTrip;
 use highwater_shards::time::Instant;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -44,11 +45,13 @@ pub(super) fn start(
     let (images, seen) = watch::channel(Arc::default());
     let (lookups, asked) = mpsc::unbounded_channel();
     let (stale, overdue, preferred, end, closed) = Default::default();
-    let remote = RemoteEnv { stale, overdue, preferred, lookups, end, closed };
+    let (measured, round_trip) = watch::channel(RoundTrip::default());
+    let remote = RemoteEnv { stale, overdue, preferred, round_trip, lookups, end, closed };
     let refresher = MetadataRefresher {
         world: Arc::clone(world),
         nodes: addresses.into_iter().map(|address| (address, None)).collect(),
         images,
+        round_trip: measured,
         topics: BTreeSet::new(),
         missing: BTreeMap::new(),
         retired: VecDeque::new(),
@@ -74,6 +77,7 @@ struct MetadataRefresher {
     /// The addresses of the nodes, in the order in which they are asked.
     nodes: Vec<(String, Option<PipelinedConnection>)>,
     images: watch::Sender<Arc<Image>>,
+    round_trip: watch::Sender<RoundTrip>,
     topics: BTreeSet<String>,
     /// Since when, and in how many responses in a row, a topic of the image has been unknown.
     missing: BTreeMap<Arc<str>, (Instant, usize)>,
@@ -196,14 +200,18 @@ impl MetadataRefresher {
         let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
         let (mut places, mut responses) = (0..self.nodes.len(), FuturesUnordered::new());
         let mut error = Error::new(ErrorKind::NotAvailable, "no node is known");
+        // A new connection with TLS and a login takes six round trips.
+        let timeout = timeout + 3 * self.round_trip.borrow().slack();
         loop {
             if let Some(place) = places.next() {
+                let sent = self.world.now();
                 let response =
                     self.connection(place).call(FIRST_VERSION_WITH_IDS..=i16::MAX, timeout, request.clone());
-                responses.push(async move { (place, response.await) });
+                responses.push(async move { (place, sent, response.await) });
             }
             match Sleep::new(&self.world, HEDGE_AFTER).limit(responses.next()).await {
-                Some(Some((place, Ok(response)))) => {
+                Some(Some((place, sent, Ok(response)))) => {
+                    self.round_trip.send_modify(|round_trip| round_trip.record(self.world.now().since(sent)));
                     self.nodes.rotate_left(place);
                     self.nodes
                         .iter_mut()
@@ -211,7 +219,7 @@ impl MetadataRefresher {
                         .for_each(|(_, connection)| *connection = None);
                     return Ok(response);
                 }
-                Some(Some((_, Err(why)))) => error = why.failure.into(),
+                Some(Some((.., Err(why)))) => error = why.failure.into(),
                 Some(None) => return Err(error),
                 None => {}
             }
@@ -252,7 +260,8 @@ impl MetadataRefresher {
             resources: topics.into_iter().map(asked).collect(),
             ..Default::default()
         };
-        let Ok(response) = self.connection(0).call(1..=4, REFRESH_TIMEOUT / 4, request).await else { return };
+        let timeout = REFRESH_TIMEOUT / 4 + self.round_trip.borrow().slack();
+        let Ok(response) = self.connection(0).call(1..=4, timeout, request).await else { return };
         let mut image = Image::clone(&self.images.borrow());
         for returned in response.results.into_iter().filter(|returned| returned.error_code == 0) {
             let Some(id) = image.topic(&returned.resource_name).map(|topic| topic.id) else { continue };

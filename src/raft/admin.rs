@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use openraft::raft::Precondition;
 use openraft::type_config::alias::LogIdOf;
-use openraft::{ChangeMembers, EntryPayload, Instant as _, Membership};
+use openraft::{ChangeMembers, EntryPayload, Membership};
 
 use super::Raft;
 use super::stop::STOPPING;
@@ -325,10 +325,9 @@ impl Raft {
         let progress = metrics.replication.iter().flatten().filter_map(|(id, matched)| {
             Some((node_id(*id)?, Progress { matched: matched.map(|id| id.index) }))
         });
-        let silent = metrics.heartbeat.iter().flatten().filter_map(|(id, heard)| {
-            let heard = heard.as_ref()?;
-            Some((node_id(*id)?, std::ops::Deref::deref(heard).elapsed()))
-        });
+        let contacts = &self.0.server.contacts;
+        let silent = metrics.heartbeat.iter().flatten();
+        let silent = silent.filter_map(|(id, _)| Some((node_id(*id)?, contacts.silence(&metrics, *id)?)));
         let heard = self.0.server.heard.get();
         let members = membership.nodes().filter_map(|(id, member)| Some((node_id(*id)?, member.clone())));
         Status {
@@ -342,7 +341,7 @@ impl Raft {
             progress: progress.collect_tree(),
             silent: silent.collect_tree(),
             predecessor: heard.leader.map(|leader| (leader, heard.at.elapsed())),
-            quorum_age: metrics.last_quorum_acked.as_ref().map(|sent| std::ops::Deref::deref(sent).elapsed()),
+            quorum_age: contacts.quorum_age(&metrics),
             last_log: metrics.last_log_index,
             committed: index(&metrics.local_committed),
             applied: index(&metrics.last_applied),

@@ -16,12 +16,14 @@ mod admin;
 mod applied_state;
 mod candidacy;
 mod cold_start;
+mod contact;
 mod convert;
 mod display;
 mod diverged;
 mod heartbeat;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod host;
+mod leadership;
 mod lease;
 mod log;
 mod metrics;
@@ -59,8 +61,9 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, Revision};
+use highwater_shards::round_trip;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::{Config, Instant as _, SnapshotPolicy};
+use openraft::{Config, SnapshotPolicy};
 use send_wrapper::SendWrapper;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -69,6 +72,7 @@ pub use self::admin::AdminError;
 pub use self::admin::{Progress, Status};
 use self::applied_state::{AppliedState, ApplyEffect};
 use self::cold_start::{ElectionWait, VoteGate, VoterPoller};
+use self::contact::Contacts;
 use self::heartbeat::HeartbeatGate;
 use self::host::{Folder, ThreadWorkers, Workers};
 pub use self::log::LogBatchCounts;
@@ -88,7 +92,7 @@ pub use self::store::{StateMachine, Store, StoreConfig};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::types::DiskId;
 pub use self::types::Member;
-use self::types::{Payload, TypeConfig, node_id, raft_id};
+use self::types::{Payload, TypeConfig, raft_id};
 use highwater_control::{Input, ProposalId};
 use highwater_metadata::command::{Command, Entry};
 use highwater_metadata::image::{Image, Incarnation};
@@ -130,7 +134,7 @@ const SILENCE_FACTOR: u32 = 2;
 /// reported dead. The attempts are one heartbeat interval apart.
 const FAILOVER_ATTEMPTS: u32 = 10;
 /// Number of distinct election delays after a leader dies. To avoid split votes, the candidates wait 0, 1/4, 2/4 or 3/4
-/// of a heartbeat interval.
+/// of a heartbeat interval, and two round trips for each candidate before them.
 const ELECTION_DELAY_SLOTS: u32 = 4;
 
 /// The words by which a stored [`RaftError::Diverged`] is recognized.
@@ -189,8 +193,6 @@ impl RaftConfig {
             // `candidacy::guard` enables elections.
             enable_elect: false,
             enable_pre_vote: Some(true),
-            // A leader that has lost its majority pauses its heartbeats, so that another node can be elected.
-            quorum_loss_probe_interval: Some(2 * ms(self.election_max) + ms(self.election_min)),
             // A leader that restarts has to be elected again. Without a new vote, it could
             // lead with a state that is older than what was read from it before the restart.
             enable_leader_restore: Some(false),
@@ -501,7 +503,9 @@ impl Raft {
         let shared = Rc::new(shared);
         let stop = Rc::clone(&shared.stop);
         let gate = Rc::new(VoteGate::closed(config.election_min));
+        let contacts = Rc::new(Contacts::new(&config));
         let peers = RaftClientFactory {
+            contacts: Rc::clone(&contacts),
             net: net.clone(),
             counters: counters.clone(),
             workers,
@@ -515,6 +519,7 @@ impl Raft {
             (SendWrapper::new(peers), SendWrapper::new(log), SendWrapper::new(machine));
         let group = RaftGroup::new(id, Arc::new(openraft), peers, log, machine).await;
         let group = group.map_err(|error| RaftError::Fatal(error.to_string()))?;
+        contacts.metrics.get_or_init(|| group.metrics());
         let heard = Rc::new(Cell::new(LeaderContact::now(None)));
         let silence = SILENCE_FACTOR * config.election_max;
         let poller = VoterPoller {
@@ -534,6 +539,7 @@ impl Raft {
             log: reader.clone(),
             shared: Rc::clone(&shared),
             counters: counters.clone(),
+            contacts: Rc::clone(&contacts),
             calls: Cell::new(0),
             conflicts: Cell::new(0),
             heartbeats: HeartbeatGate::default(),
@@ -556,7 +562,7 @@ impl Raft {
             spawn_local(proposer.run(proposal_receiver)),
             spawn_local(poller.end_stale_lease(config.election_max)),
             spawn_local(candidacy::guard(group.clone(), id, disk)),
-            spawn_local(watch(group.clone(), owner, heard, silence)),
+            spawn_local(leadership::watch(group.clone(), owner, heard, contacts, silence)),
             spawn_local(async move {
                 let (group, shared) = snapshots;
                 loop {
@@ -591,8 +597,9 @@ impl Raft {
     /// `turn` delays the campaign so that candidates do not split the vote. Each candidate should pass a different
     /// value: 0, 1, 2 and so on.
     pub async fn succeed(&self, gone: NodeId, turn: u32) {
-        tokio::time::sleep(self.0.heartbeat * turn.min(ELECTION_DELAY_SLOTS - 1) / ELECTION_DELAY_SLOTS)
-            .await;
+        let distance = round_trip::excess(self.0.server.contacts.round_trip_max().unwrap_or_default());
+        let slot = self.0.heartbeat / ELECTION_DELAY_SLOTS + 2 * distance;
+        tokio::time::sleep(slot * turn.min(ELECTION_DELAY_SLOTS - 1)).await;
         for _ in 0..FAILOVER_ATTEMPTS {
             if self.check_disk(self.0.node, self.0.disk).is_err() {
                 return;
@@ -601,7 +608,7 @@ impl Raft {
             if self.status().leader != Some(gone) || self.0.group.trigger().elect(true).await.is_err() {
                 return;
             }
-            tokio::time::sleep(self.0.heartbeat).await;
+            tokio::time::sleep(self.0.heartbeat + distance / 2).await;
         }
     }
 
@@ -613,6 +620,7 @@ impl Raft {
     pub async fn give_up_on(&self, gone: NodeId) {
         let vote = self.0.group.metrics().borrow_watched().vote;
         if self.status().leader == Some(gone) {
+            self.0.server.contacts.given_up.set(Some(vote.into()));
             lease::end(&self.0.group, vote.into()).await;
         }
     }
@@ -621,7 +629,25 @@ impl Raft {
     #[doc(hidden)]
     pub fn followed(&self) -> Option<highwater_net::auth::PeerIdentity> {
         let (leader, at) = self.0.server.followed.get()?;
-        (at.elapsed() < self.0.contact_timeout).then_some(leader)
+        (at.elapsed() < self.0.contact_timeout + self.slack()).then_some(leader)
+    }
+
+    /// Tells the round trips to the nodes that gossip takes for alive.
+    #[doc(hidden)]
+    pub fn set_round_trips(&self, gossiped: Vec<(NodeId, Duration)>) {
+        self.0.server.contacts.gossiped.replace(gossiped);
+    }
+
+    /// Returns those round trips, after the ones of this leader's heartbeats.
+    #[doc(hidden)]
+    pub fn round_trips(&self) -> Vec<(NodeId, Duration)> {
+        self.0.server.contacts.round_trips()
+    }
+
+    /// Returns the time to add to a wait for the farthest node.
+    #[doc(hidden)]
+    pub fn slack(&self) -> Duration {
+        self.0.server.contacts.slack()
     }
 
     /// Tells which nodes are neither fenced nor stopping, so that a member that starts need not wait for the others.
@@ -726,89 +752,7 @@ impl Network for NoNetwork {
     }
 }
 
-/// Reports leader changes and the shutdown of Raft to the control loop. Also stops the heartbeat timer
-/// while the leader is the only member, so that an idle node does no work.
-///
-/// openraft keeps reporting a dead leader until a new one is elected. That can take a long time if pre-votes keep
-/// failing. This task therefore has its own timeout, `silence`. A follower reports "no leader" once it has not heard
-/// from the leader for that long. The leader does the same once it has not heard from a majority for that long.
-async fn watch(group: RaftGroup, owner: StateOwner, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
-    let mut metrics = group.server_metrics();
-    let mut last_reported = None;
-    loop {
-        let (term, named, me, alone, needs_others) = {
-            let now = metrics.borrow_and_update();
-            let leads = now.current_leader == Some(now.id);
-            let alone = leads && now.membership_config.nodes().count() == 1;
-            let needs_others = leads && now.membership_config.membership().voter_ids().count() > 1;
-            (
-                now.vote.leader_id.term,
-                leader_in(&now.vote.into(), now.current_leader),
-                now.id,
-                alone,
-                needs_others,
-            )
-        };
-        // The metrics change with each heartbeat, and setting the switch wakes openraft.
-        if group.runtime_config().is_tick_enabled() == alone {
-            group.runtime_config().tick(!alone);
-        }
-        let follows = named.is_some_and(|named| named != me);
-        let unheard = if needs_others {
-            // `None` means that this node was just elected, so it has heard a majority.
-            let acked = group.metrics().borrow_watched().last_quorum_acked;
-            acked.map_or(Duration::ZERO, |at| at.into_inner().elapsed())
-        } else {
-            heard.get().at.elapsed()
-        };
-        let is_silent = (follows || needs_others) && unheard >= silence;
-        let leader = named.filter(|_| !is_silent).and_then(node_id);
-        if last_reported != Some((term, leader)) {
-            last_reported = Some((term, leader));
-            match leader {
-                Some(leader) => {
-                    highwater_base::info!(term, "node {leader} leads the log of topics and settings")
-                }
-                None if needs_others => highwater_base::warn!(
-                    term,
-                    "this node is the metadata leader, but no majority of the voters answers"
-                ),
-                None if is_silent => highwater_base::warn!(term, "no heartbeats from the metadata leader"),
-                None => highwater_base::debug!(term, "no leader of the metadata is known"),
-            }
-            if owner.tell(OwnerEvent::Leadership { term, leader }).await.is_err() {
-                return;
-            }
-        }
-        let look_again = async {
-            match is_silent {
-                _ if !follows && !needs_others => std::future::pending().await,
-                true => tokio::time::sleep(silence / 4).await,
-                false => tokio::time::sleep(silence - unheard).await,
-            }
-        };
-        tokio::select! {
-            biased;
-            changed = metrics.changed() => if changed.is_err() {
-                break;
-            },
-            () = look_again => {}
-        }
-    }
-    let metrics = group.metrics();
-    let ended = metrics.borrow_watched().running_state.clone();
-    let reason = ended.err().map_or_else(|| "it has stopped".into(), |error| error.to_string());
-    // If the control loop has ended, no node is left to stop.
-    let _ = owner.tell(OwnerEvent::Failed(RaftError::Fatal(reason))).await;
-}
-
 #[expect(clippy::disallowed_methods, reason = "driver: measures how long proposals take")]
 fn clock() -> std::time::Instant {
     std::time::Instant::now()
-}
-
-/// Returns the leader that openraft reports (`named`), but only if the stored `vote` is a committed vote for that node.
-/// The check is needed because openraft reports a new leader before storing the new term's vote.
-fn leader_in(vote: &types::Vote, named: Option<u64>) -> Option<u64> {
-    named.filter(|named| vote.committed && vote.leader_id.voted_for == *named)
 }

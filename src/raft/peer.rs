@@ -7,13 +7,15 @@ use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::stream::{self, Stream, StreamExt as _};
+use futures_util::stream::{self, FuturesUnordered, Stream, StreamExt as _};
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::raft::{AppendError, AppendResult};
+use tokio::time::Instant;
 
 use super::cold_start::VoteGate;
+use super::contact::Contacts;
 use super::host::{Workers, blocking};
 use super::metrics::RaftCounters;
 use super::older_copy::MemberAcks;
@@ -32,6 +34,11 @@ use highwater_net::{CallError, Class};
 const APPENDS_IN_FLIGHT: usize = 4;
 /// Timeout of an append request. The follower responds once the entries are durable.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// An answer to a heartbeat is awaited for so many intervals, which bounds the heartbeats in flight to one node.
+const HEARTBEATS_IN_FLIGHT: u32 = 64;
+/// A vote may need a new connection to a node whose distance is not known yet. openraft takes a late answer for as long
+/// as its election lasts.
+const VOTE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Timeout after which a snapshot chunk is resent. It is short, because the receiver gets no log entries while the
 /// transfer is stalled.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,6 +60,7 @@ pub(super) struct RaftClientFactory {
     pub acknowledged: Rc<MemberAcks>,
     pub stop: Rc<StopFlag>,
     pub gate: Rc<VoteGate>,
+    pub contacts: Rc<Contacts>,
 }
 
 /// A client for calls to one node.
@@ -68,6 +76,7 @@ pub(super) struct RaftClient {
     acknowledged: Rc<MemberAcks>,
     stop: Rc<StopFlag>,
     gate: Rc<VoteGate>,
+    contacts: Rc<Contacts>,
 }
 
 impl RaftClientFactory {
@@ -75,6 +84,9 @@ impl RaftClientFactory {
         // The disk that fills a vacancy may answer before the membership names it, so an earlier one has the same key.
         if let Some(node) = node_id(to).filter(|_| member.disk == VACANT) {
             self.acknowledged.forget((node, VACANT));
+        }
+        if let Some(node) = node_id(to).filter(|_| class == Class::Urgent) {
+            self.contacts.forget(node);
         }
         let (net, counters, workers) = (self.net.clone(), self.counters.clone(), Rc::clone(&self.workers));
         let (acknowledged, stop) = (Rc::clone(&self.acknowledged), Rc::clone(&self.stop));
@@ -89,6 +101,7 @@ impl RaftClientFactory {
             acknowledged,
             stop,
             gate,
+            contacts: Rc::clone(&self.contacts),
         }
     }
 }
@@ -128,7 +141,7 @@ impl RaftClient {
         let admitted = self.stop.or(self.gate.admit_vote(None, rpc.last_log_id)).await;
         let admitted = admitted.unwrap_or_else(|| Err(STOPPING.into()));
         admitted.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))?;
-        self.ask(Class::Urgent, kind, rpc, deadline).await
+        self.ask(Class::Urgent, kind, rpc, deadline.max(VOTE_TIMEOUT_MIN)).await
     }
 
     /// Pipelines appends. Returns their responses in order, up to the first failure.
@@ -168,20 +181,53 @@ impl RaftClient {
         rpc: AppendEntriesRequest,
         heartbeat: Duration,
     ) -> RpcResult<AppendResult<TypeConfig>> {
+        match self.class {
+            Class::Urgent => self.heartbeat(rpc, heartbeat).await,
+            _ => self.append_once(&rpc, APPEND_TIMEOUT).await,
+        }
+    }
+
+    /// Repeats a heartbeat in each `interval` until one is answered, because openraft sends none while one is in flight.
+    /// It takes that answer as of the first heartbeat, and has no use for one after the lease.
+    async fn heartbeat(
+        &self,
+        rpc: AppendEntriesRequest,
+        interval: Duration,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let (rpc, until) = (Rc::new(rpc), Instant::now() + self.contacts.lease);
+        let mut answers = FuturesUnordered::new();
+        while Instant::now() < until {
+            let (peer, rpc, sent) = (self.clone(), Rc::clone(&rpc), Instant::now());
+            answers.push(spawn_local(async move {
+                let answer = peer.append_once(&rpc, interval * HEARTBEATS_IN_FLIGHT).await;
+                if let (Ok(Ok(_) | Err(AppendError::Conflict { .. })), Some(to)) = (&answer, peer.to) {
+                    peer.contacts.on_answer(to, rpc.vote, sent);
+                }
+                answer
+            }));
+            if let Ok(Some(answer)) = tokio::time::timeout(interval, answers.next()).await {
+                return answer.unwrap_or_else(|_| Err(protocol_error(STOPPING)));
+            }
+        }
+        Err(protocol_error("the member does not answer a heartbeat in time"))
+    }
+
+    async fn append_once(
+        &self,
+        rpc: &AppendEntriesRequest,
+        deadline: Duration,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        if !self.contacts.admit(rpc.vote) {
+            let why = "this leader pauses, because no majority answers";
+            return Err(RPCError::Unreachable(Unreachable::from_string(why)));
+        }
         let (vote, before, last) = (rpc.vote, rpc.prev_log_id, rpc.last_log_id());
         // Looks only at acknowledgements from before this call. Appends can overtake each other, so a later
         // acknowledgement may be for entries that the node did not have yet when it handled this append.
         let member = self.to.map(|to| (to, self.disk));
         let stored =
             member.zip(before).and_then(|(member, before)| self.acknowledged.covering(member, vote, before));
-        let answer = self.ask(self.class, wire::APPEND, &rpc, APPEND_TIMEOUT);
-        let answer = match self.class {
-            // openraft sends no heartbeat while one is in flight, so a lost one would otherwise outlast the lease.
-            Class::Urgent => tokio::time::timeout(heartbeat, answer)
-                .await
-                .map_err(|_| protocol_error("the member does not answer a heartbeat in time"))??,
-            _ => answer.await?,
-        };
+        let answer = self.ask(self.class, wire::APPEND, rpc, deadline).await?;
         if let (AppendEntriesResponse::Success, Some(member), Some(last)) = (&answer, member, last) {
             self.acknowledged.note(member, vote, last);
         }
@@ -228,6 +274,10 @@ impl RaftClient {
         let transfer = u64::from(file.crc) << 32 | (file.len & 0xffff_ffff);
         let (mut offset, mut tries, mut waits) = (0, 0, 0);
         loop {
+            if !self.contacts.admit(vote) {
+                tokio::time::sleep(CHUNK_PAUSE).await;
+                continue;
+            }
             let read = file.clone();
             let bytes = blocking(&self.workers, move || read.chunk(offset)).await;
             let bytes = bytes.map_err(|error| NetworkError::new(&error))?;
@@ -333,6 +383,7 @@ mod tests {
             acknowledged: Rc::default(),
             stop: Rc::default(),
             gate: Rc::new(VoteGate::closed(Duration::ZERO)),
+            contacts: Rc::new(Contacts::new(&crate::RaftConfig::new(NodeId(1), Default::default()))),
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::RaftGroup;
 use super::cold_start::VoteGate;
+use super::contact::Contacts;
 use super::diverged;
 use super::heartbeat::HeartbeatGate;
 use super::host::blocking;
@@ -55,6 +56,7 @@ pub(super) struct RaftServer {
     pub shared: Rc<RaftShared>,
     pub counters: RaftCounters,
     pub gate: Rc<VoteGate>,
+    pub contacts: Rc<Contacts>,
     pub calls: Cell<usize>,
     /// Number of appends in a row that conflicted with this node's log.
     pub conflicts: Cell<u32>,
@@ -154,7 +156,8 @@ impl RaftServer {
                     wire::VOTE => lease::vote(&self.group, rpc).await,
                     _ => self.group.pre_vote(rpc.into()).await,
                 };
-                let answer = answer.map_err(|error| error.to_string())?;
+                let mut answer = answer.map_err(|error| error.to_string())?;
+                answer.vote_granted &= call.kind == wire::VOTE || !self.keeps_lease(call.from);
                 Ok(wire::encode_answer::<VoteRequest>(call.kind, &answer.into()))
             }
             wire::TRANSFER_LEADER => {
@@ -195,6 +198,12 @@ impl RaftServer {
             }
             kind => Err(format!("no such call: {kind:#06x}")),
         }
+    }
+
+    fn keeps_lease(&self, candidate: NodeId) -> bool {
+        let leader =
+            self.log.vote().filter(|vote| vote.committed && vote.leader_id.voted_for != raft_id(candidate));
+        self.contacts.keeps_lease(leader.map(|vote| (vote, self.heard.get().at.elapsed())))
     }
 
     fn on_leader(&self, call: &Incoming, vote: &Vote) {

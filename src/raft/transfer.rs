@@ -37,7 +37,7 @@ impl Raft {
     /// Transfers leadership to the given voter, and waits until that voter leads.
     ///
     /// If the voter starts no election, this node stays the leader. The transfer blocks proposals for at most twice
-    /// `election_max`.
+    /// `election_max` and the slack.
     ///
     /// # Errors
     /// Fails if this node is not the leader, or if the target is not a voter. Also fails if the target is unreachable,
@@ -53,7 +53,8 @@ impl Raft {
         if to == self.0.node {
             return Ok(());
         }
-        let (contact_timeout, not_ready) = (self.0.contact_timeout, |_| AdminError::NotReady(to));
+        let (contact_timeout, not_ready) =
+            (self.0.contact_timeout + self.slack(), |_| AdminError::NotReady(to));
         // Proposals go on during this first probe, so a dead or lagging voter does not delay them.
         timeout(contact_timeout, self.wait_until_ready(to, status.last_log)).await.map_err(not_ready)??;
         let hold = self.0.shared.transfer.lock().await;
@@ -72,7 +73,7 @@ impl Raft {
             self.wait_until_leads(to, asked).await;
             Ok(())
         };
-        timeout(deadline, transferred).await.map_err(|_| AdminError::NotTransferred(to))?
+        timeout(deadline + self.slack(), transferred).await.map_err(|_| AdminError::NotTransferred(to))?
     }
 
     /// Waits until `node` is alive and caught up. It must answer a fresh heartbeat, and have the log up to index

@@ -479,6 +479,7 @@ impl ControlLoop {
             match effect {
                 ClusterEffect::Input(input) => self.handle(input)?,
                 ClusterEffect::PortClosed(node) => self.core.control.on_refused(clock::now(), node),
+                ClusterEffect::Slack(slack) => self.core.control.set_slack(slack),
                 ClusterEffect::Founded(founders) => self.core.control.on_founded(founders),
                 ClusterEffect::FoundedByMistake(is_so) => {
                     for shard in (0..).map(ShardId).take(self.backlog.len()) {
@@ -560,6 +561,7 @@ impl ControlLoop {
             Command::Request { request, reply } => self.on_request(request, reply)?,
             Command::Snapshot { reply } => self.ask_stats(reply),
             Command::Identity { reply } => drop(reply.send(self.cluster.identity_report(clock::now()))),
+            Command::Distances { reply } => drop(reply.send(self.cluster.distance_report())),
             Command::KeepCluster { reply } => {
                 let effect = self.cluster.keep_cluster(Box::new(move |kept| drop(reply.send(kept))));
                 self.carry_out(Vec::from_iter(effect))?;

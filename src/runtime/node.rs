@@ -110,6 +110,9 @@ pub enum Command {
     /// Asks for the other clusters and the copies that this node has met lately.
     #[doc(hidden)]
     Identity { reply: oneshot::Sender<super::cluster::IdentityReport> },
+    /// Asks for the round trips to the other nodes.
+    #[doc(hidden)]
+    Distances { reply: oneshot::Sender<super::cluster::DistanceReport> },
     /// Lets a cluster that was founded by mistake take records again.
     #[doc(hidden)]
     KeepCluster { reply: oneshot::Sender<crate::control::membership::change::MembershipChangeResult> },

@@ -84,7 +84,8 @@ pub struct Extensions {
     /// Makes a few members probe a suspect as soon as they hear of the suspicion. If the suspect has crashed, this
     /// confirms the crash sooner. If it is alive, it gets to refute the suspicion sooner.
     pub second_opinion: bool,
-    /// Extends probe and suspicion timeouts by the time that this process was stalled.
+    /// Extends probe and suspicion timeouts by the time that this process was stalled, and by the measured round trips
+    /// to far members.
     pub stall_aware: bool,
     /// A member that receives no datagrams assumes a local fault. For a limited time it raises no suspicions, and its
     /// suspicion timers are paused.

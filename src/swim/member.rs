@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use highwater_shards::round_trip::RoundTrip;
 use highwater_shards::time::Instant;
 
 use super::auth::ReplayWindow;
@@ -29,6 +30,7 @@ pub(super) struct GossipMember {
     /// refute its death.
     pub death_notified_at: Option<Instant>,
     pub relays: RelayAllowance,
+    pub round_trip: RoundTrip,
 }
 
 /// The sequence numbers and handshake state for one peer. A new session begins when the peer restarts.

@@ -183,6 +183,7 @@ impl MemberTable {
             },
             death_notified_at: None,
             relays: RelayAllowance::default(),
+            round_trip: Default::default(),
         };
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);

@@ -114,6 +114,10 @@ impl SuspicionBounds {
         Self { least, most: least.saturating_mul(factor), confirmations }
     }
 
+    pub(super) fn with_slack(self, slack: Duration) -> Self {
+        Self { least: self.least.saturating_add(slack), most: self.most.saturating_add(slack), ..self }
+    }
+
     /// Returns the suspicion timeout by the Lifeguard paper's formula:
     /// `max(Min, Max - (Max - Min) * log(C + 1) / log(K + 1))`. C is `confirmations`, the number received so far. K is
     /// `self.confirmations`, the number needed to reach the minimum.

@@ -39,6 +39,7 @@ RULES = "rules"
 WORLDS = {
     "log": ("--node log", 1000),
     "raft": ("--node raft", 2000),
+    "regions": ("--node regions", 500),
     "cluster": ("--scenario plain", 10_000),
     "aimed": ("--scenario aimed", 1000),
     "survivors": ("--scenario aimed --allow-loss", 1000),

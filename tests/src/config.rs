@@ -134,6 +134,8 @@ pub struct Config {
     pub users: Option<crate::cluster::users::UsersScenario>,
     /// The size of the disks and what fills them. Without it, disks have no size.
     pub space: Option<crate::cluster::space::SpaceScenario>,
+    /// The links that the shards' streams take, as `far_links[from][to]`. There are none on a local network.
+    pub far_links: Vec<Vec<crate::wan::FarLink>>,
 }
 
 /// The two kinds of damage that a cluster promises to repair.
@@ -242,6 +244,7 @@ impl Config {
             balancing: None,
             users: None,
             space: None,
+            far_links: Vec::new(),
         }
     }
 

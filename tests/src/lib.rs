@@ -65,5 +65,6 @@ pub mod sequence_tracker;
 pub mod switches;
 pub mod trace;
 pub mod turn;
+pub mod wan;
 pub mod wire;
 pub mod world;

@@ -77,13 +77,13 @@ impl SimLinkEnd {
     }
 
     /// Simulates a socket write: moves some bytes from this end's outbox into the simulated kernel buffer.
-    /// The bytes reach the other end no earlier than `at`. Returns the number of bytes moved.
-    pub fn take(&mut self, socket_bytes: usize, at: Instant, rng: &mut Rng) -> usize {
+    /// The bytes reach the other end no earlier than `at` says for their number, which this returns.
+    pub fn take(&mut self, socket_bytes: usize, at: impl FnOnce(usize) -> Instant, rng: &mut Rng) -> usize {
         let bytes = self.outbox.take(socket_bytes.saturating_sub(self.unconfirmed), rng);
         let len = bytes.len();
         self.unconfirmed += len;
         if !self.severed {
-            self.pipe.push_back((self.lane.arrival(at), bytes));
+            self.pipe.push_back((self.lane.arrival(at(len)), bytes));
         }
         len
     }

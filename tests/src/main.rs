@@ -33,7 +33,8 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
                  (default: on for odd seeds)
   --node W       sim: a cluster of one node behind the simulator's protocol; kafka: behind Kafka's;
                  log: the log of one shard alone; control: the same as --scenario metadata;
-                 raft: the Raft group of the metadata, on openraft and redb; cluster: nodes that
+                 raft: the Raft group of the metadata, on openraft and redb;
+                 regions: that group with gossip and the control cores, on far links; cluster: nodes that
                  replicate, with all their shards and control planes, where the seed's range selects the scenario
                  (default: sim for two seeds, kafka for the next two, and so on)
   --with A,B     only those of the seeds that have drawn these features, such as services, queues, bucket, users
@@ -78,6 +79,8 @@ enum SimRun {
     Log(u64),
     /// Simulates the Raft group that replicates the metadata, with this seed.
     Raft(u64),
+    /// Simulates that group with gossip and the control cores on far links, with this seed.
+    Regions(u64),
 }
 
 /// The result of a [`SimRun`].
@@ -100,6 +103,7 @@ impl SimRun {
             None => Self::Nodes(job),
             Some("log") => Self::Log(seed),
             Some("raft") => Self::Raft(seed),
+            Some("regions") => Self::Regions(seed),
             Some(name) => {
                 Self::Nodes(RunParams { node: NodeKind::ALL.into_iter().find(|n| n.name() == name)?, ..job })
             }
@@ -117,6 +121,10 @@ impl SimRun {
             Self::Log(seed) => {
                 let o = logs::run(seed, None, print);
                 (o.hash, o.time, o.violation, o.counts.named().collect())
+            }
+            Self::Regions(seed) => {
+                let o = rafts::regions::run(seed, print);
+                (o.hash, o.time, o.violation, o.counts.named())
             }
             Self::Raft(seed) => {
                 let o = rafts::run(seed, None, print);
@@ -136,6 +144,7 @@ impl fmt::Display for SimRun {
             Self::Nodes(job) => return job.fmt(f),
             Self::Log(seed) => ("log", seed),
             Self::Raft(seed) => ("raft", seed),
+            Self::Regions(seed) => ("regions", seed),
         };
         write!(f, "cargo run --release -p highwater-sim -- --node {node} --seed {seed} --trace")
     }

@@ -49,6 +49,7 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         balancing,
         users,
         space,
+        far_links,
         administers,
         like_librdkafka,
         // The command line chooses these.
@@ -118,6 +119,7 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         Switch::new("orderly_stops", apps.handles && !apps.mirror, counts.orderly_stops),
         Switch::new("refused_records", apps.handles, counts.handle_records_refused),
         Switch::new("unfinished_stops", apps.handles && !apps.mirror, counts.unfinished_stops),
+        Switch::new("far_links", !far_links.is_empty(), counts.sends_queued),
     ];
     let (users, space) = (of_users(users.as_ref(), counts), of_space(space.as_ref(), counts));
     [features.switches(counts), apps.switches(counts), own, users, space].concat()

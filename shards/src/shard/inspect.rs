@@ -71,6 +71,7 @@ impl<F: Front> Shard<F> {
             repair: self.repair_stats(),
             replicas: replicas.partitions.taken().map(replica).collect(),
             streams: self.replication.observe(now, replicas),
+            silent_streams: self.replication.silent_streams(now),
             traces,
             ..Observation::default()
         }

@@ -202,6 +202,7 @@ async fn answer(
             | "/cluster/cores"
             | "/cluster/services"
             | "/cluster/hosts"
+            | "/cluster/links"
             | "/cluster/space"
     ) || balance::is_route(path)
         || (cfg!(feature = "mirror") && path == "/cluster/mirrors")
@@ -226,6 +227,9 @@ async fn answer(
         }
         if path == "/cluster/space" {
             return operations::respond(Ok(page.space_json().await));
+        }
+        if path == "/cluster/links" {
+            return operations::respond(Ok(page.links_json().await));
         }
         if path == "/cluster/services" {
             return typed(StatusCode::OK, "application/json", page.services(String::new()).await);

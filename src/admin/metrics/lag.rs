@@ -46,7 +46,11 @@ pub(super) fn local(snapshot: &Snapshot) -> WatermarksByPartition {
 /// Returns the high watermarks needed to compute consumer lag. They come from local in-sync replicas where possible.
 /// For any other partition with a committed offset, the leader is asked. A partition is omitted if its leader times
 /// out.
-pub(super) async fn gather(snapshot: &Snapshot, commands: &mpsc::Sender<Command>) -> WatermarksByPartition {
+pub(super) async fn gather(
+    snapshot: &Snapshot,
+    commands: &mpsc::Sender<Command>,
+    slack: Duration,
+) -> WatermarksByPartition {
     let (image, mut known) = (&*snapshot.image, local(snapshot));
     let mut missing: BTreeMap<NodeId, PartitionsByTopic<'_>> = BTreeMap::new();
     for at in &snapshot.group_offsets {
@@ -57,7 +61,10 @@ pub(super) async fn gather(snapshot: &Snapshot, commands: &mpsc::Sender<Command>
     }
     let mut calls = Vec::new();
     for (leader, partitions) in &missing {
-        calls.push(tokio::time::timeout(TIMEOUT, list_offsets(commands, *leader, request(partitions))));
+        calls.push(tokio::time::timeout(
+            TIMEOUT + 3 * slack,
+            list_offsets(commands, *leader, request(partitions)),
+        ));
     }
     let responses = join_all(calls).await.into_iter().flatten().flatten();
     for topic in responses.flat_map(|response| response.topics) {

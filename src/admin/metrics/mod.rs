@@ -370,8 +370,12 @@ pub(super) async fn scrape(
     snapshot: &Snapshot,
     commands: &tokio::sync::mpsc::Sender<crate::runtime::Command>,
 ) -> String {
-    let high_watermarks = lag::gather(snapshot, commands).await;
-    render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &high_watermarks)
+    let distances = crate::runtime::ask(commands, |reply| crate::runtime::Command::Distances { reply });
+    let distances = distances.await.unwrap_or_default();
+    let high_watermarks = lag::gather(snapshot, commands, distances.slack()).await;
+    render(snapshot, &ProcessStats::read())
+        + &peers::round_trips(&distances)
+        + &lag::render(snapshot, &high_watermarks)
 }
 
 /// Renders the metrics of the data directory's file system. `space` is `(total bytes, free bytes)`.

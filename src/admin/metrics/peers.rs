@@ -96,3 +96,16 @@ fn for_each_class(net: &NetStats, mut each: impl FnMut([(&'static str, &dyn Disp
         }
     }
 }
+
+pub(super) fn round_trips(distances: &crate::runtime::cluster::DistanceReport) -> String {
+    let (mut out, name) = (Exposition::default(), "highwater_peer_round_trip_seconds");
+    out.family(
+        name,
+        MetricKind::Gauge,
+        "The shortest of the last three round trips to a node that is alive.",
+    );
+    for (node, us) in &distances.round_trips_us {
+        out.sample(name, &[("node", node)], *us as f64 / 1e6);
+    }
+    out.text
+}

@@ -471,11 +471,14 @@ fn the_manual_lists_every_metric() {
     shard.stalls.held_answers.insert("backlog", latencies(&[100]).unwrap());
     shard.stalls.by_cause = vec![(highwater_shards::observation::StallCause::Work, 1)];
     shard.handoff_pauses = latencies(&[100]);
+    let mut distances = crate::runtime::cluster::DistanceReport::default();
+    distances.round_trips_us.insert(NodeId(2), 200);
     let unserved = highwater_queues::wire::QueueReply::Unserved(String::new());
     let text = render_now(&snapshot)
         + &disk((2, 1))
         + &space(&SpaceFigures::default())
         + &set_aside(0)
+        + &peers::round_trips(&distances)
         + &io_backend(&Default::default())
         + &queues::render(&[(Default::default(), unserved.into_status().unwrap())], 0);
     #[cfg(feature = "remote")]

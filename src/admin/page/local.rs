@@ -197,6 +197,13 @@ impl LocalQueryHandler {
                 return Err("a core does not answer".into());
             }
             PageQuery::Node => seal(SCHEMA, &self.node(&sample).await),
+            PageQuery::Links => {
+                let distances = self.command(|reply| Command::Distances { reply }).await.unwrap_or_default();
+                seal(
+                    SCHEMA,
+                    &super::links::NodeLinks { distances, silent_seconds: sample.silent_seconds.clone() },
+                )
+            }
             PageQuery::Files => {
                 let data_dir = self.data_dir.clone();
                 seal(SCHEMA, &off_core(move || files::measure(&data_dir)).await)

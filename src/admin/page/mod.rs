@@ -14,6 +14,7 @@ mod files;
 mod groups;
 mod handoffs;
 mod hosts;
+mod links;
 mod local;
 mod messages;
 #[cfg(feature = "mirror")]
@@ -196,6 +197,7 @@ fn time_max(query: &PageQuery) -> Duration {
         PageQuery::Node
         | PageQuery::Io
         | PageQuery::BootId
+        | PageQuery::Links
         | PageQuery::Mirrors
         | PageQuery::Space
         | PageQuery::Damage

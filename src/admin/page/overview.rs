@@ -37,7 +37,7 @@ impl AdminPage {
         let identity = self.local.command(|reply| Command::Identity { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
         let queries = snapshot.image.nodes.keys().map(|node| (*node, PageQuery::Node)).collect();
-        let (answers, damage, set_aside, io, space, bucket, mirrors, hosts) = tokio::join!(
+        let (answers, damage, set_aside, io, space, bucket, mirrors, hosts, links) = tokio::join!(
             self.ask(queries),
             self.ask_all(&snapshot.image, PageQuery::Damage),
             self.set_aside(&snapshot.image, true),
@@ -45,17 +45,19 @@ impl AdminPage {
             self.ask_all(&snapshot.image, PageQuery::Space),
             self.bucket_problem(&snapshot.image),
             self.mirror_overview(),
-            self.critical_hosts(&snapshot)
+            self.critical_hosts(&snapshot),
+            self.links()
         );
         let (this, addresses) = (self.node, self.addresses.clone());
         let json = off_core(move || {
             let survey = damage.survey(&snapshot.image, set_aside);
             let floor = floor_problem(&space.decode().0, &addresses);
+            let [silent, far] = super::problems::links::link_problems(&links);
             render(
                 this,
                 &snapshot,
                 &answers,
-                (&survey, [bucket, floor], fallback_problem(&io.decode().0)),
+                (&survey, [bucket, floor, silent, far], fallback_problem(&io.decode().0)),
                 (&identity, &hosts, mirrors),
                 &addresses,
                 is_brief,
@@ -101,7 +103,7 @@ fn render(
     this: NodeId,
     snapshot: &Snapshot,
     answers: &NodeAnswers,
-    (survey, of_storage, fallback): (&DamageSurvey, [Option<ClusterProblem>; 2], Option<ClusterProblem>),
+    (survey, causes, fallback): (&DamageSurvey, [Option<ClusterProblem>; 4], Option<ClusterProblem>),
     (identity, critical_hosts, mirrors): (&IdentityReport, &[Vec<NodeId>], MirrorOverview),
     addresses: &AddressFlags,
     is_brief: bool,
@@ -116,7 +118,7 @@ fn render(
         survey,
         addresses,
     };
-    let (health, mut problems) = facts.diagnose(of_storage.into_iter().flatten().chain(mirrors.problems));
+    let (health, mut problems) = facts.diagnose(causes.into_iter().flatten().chain(mirrors.problems));
     problems.splice(..0, identity_problems(identity));
     let voters = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect_tree();
     let outages = outages(image, &voters);

@@ -66,6 +66,8 @@ pub enum PageQuery {
     Space,
     /// Requests the groups that each mirror would leave behind, as far as the node knows them.
     MirrorLeftovers,
+    /// Requests the node's `NodeLinks`.
+    Links,
 }
 
 /// The longest of a shard's recent stalls.

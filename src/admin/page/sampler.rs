@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use highwater_shards::ids::{Map, PartitionId, ShardId};
+use highwater_shards::ids::{Map, NodeId, PartitionId, ShardId};
 use highwater_shards::observation::{Observation, Replica, Stream};
 use highwater_shards::reactor::outside::Gate;
 use highwater_shards::repair::RepairStats;
@@ -36,6 +36,8 @@ const BUSIEST_MAX: usize = 24;
 pub struct NodeSample {
     pub cores: Vec<CoreDetail>,
     pub streams: Vec<StreamFigures>,
+    /// The longest silence of a stream to each follower.
+    pub silent_seconds: BTreeMap<NodeId, u64>,
     pub replicas: BTreeMap<PartitionId, ReplicaFigures>,
     pub repairs: Vec<RepairStats>,
     pub turns: Vec<Vec<u64>>,
@@ -166,6 +168,10 @@ impl NodeSample {
             us: stall.took.as_micros() as u64,
             cause: stall.cause.description().into(),
         }));
+        for (node, time) in &new.silent_streams {
+            let longest = self.silent_seconds.entry(*node).or_default();
+            *longest = time.as_secs().max(*longest);
+        }
         for &to in &new.streams {
             let is_same = |old: &&Stream| (old.node, old.shard) == (to.node, to.shard);
             let sent = old.streams.iter().find(is_same).unwrap_or(&to).bytes_sent;

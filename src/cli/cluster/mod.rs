@@ -27,7 +27,7 @@ use crate::output::{count, pretty, print, printable};
 use crate::{AdminArgs, ClusterCommand, damage, set_aside};
 use highwater_base::error::Failure;
 use highwater_runtime::mismatches::Mismatch;
-use status::{ClusterSpace, ClusterStatus, Hosts};
+use status::{ClusterLinks, ClusterSpace, ClusterStatus, Hosts};
 
 impl ClusterCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
@@ -70,6 +70,10 @@ impl ClusterCommand {
 fn status(node: &mut dyn AdminApi, args: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (mut value, status) = fetch_status(node)?;
     let mut text = status.render();
+    if let Some(links) = get_if_available::<ClusterLinks>(node, "/cluster/links") {
+        text += &links.render();
+        value["links"] = json!(links);
+    }
     // The status needs no login, and must show while the cluster is in trouble.
     if status.leader.is_some() && status.nodes.len() > 1 {
         if let Some(outages) = get_if_available::<Vec<_>>(node, "/cluster/outages") {

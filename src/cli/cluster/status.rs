@@ -68,6 +68,35 @@ struct RaftMemberRow {
     silent_ms: Option<u64>,
 }
 
+/// The response to `GET /cluster/links`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ClusterLinks {
+    round_trips: Vec<LinkRow>,
+    warnings: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct LinkRow {
+    from: u32,
+    to: u32,
+    us: u64,
+}
+
+impl ClusterLinks {
+    pub(super) fn render(&self) -> String {
+        let (all, ms) = (self.round_trips.iter(), |link: &LinkRow| link.us as f64 / 1000.0);
+        let ends = all.clone().min_by_key(|link| link.us).zip(all.max_by_key(|link| link.us));
+        let range = ends.map(|(shortest, longest)| {
+            let (least, most, LinkRow { from, to, .. }) = (ms(shortest), ms(longest), longest);
+            format!("round trips: {least:.1} to {most:.1} ms; the longest is from node {from} to node {to}\n")
+        });
+        range
+            .into_iter()
+            .chain(self.warnings.iter().map(|it| format!("warning: {}\n", printable(it))))
+            .collect()
+    }
+}
+
 /// The response to `GET /cluster/hosts`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Hosts {

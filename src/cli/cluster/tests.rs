@@ -49,6 +49,7 @@ impl AdminApi for Script {
             "/cluster/moving",
             "/cluster/outages",
             "/cluster/balance",
+            "/cluster/links",
             "/cluster/mismatches",
             "/cluster/space",
         ]

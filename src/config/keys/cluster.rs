@@ -291,8 +291,8 @@ pub(super) const KEYS: &[ConfigKey] = &[
         ms(5, 30_000),
         |c| c.cluster.swim.ping_timeout,
         [
-            "How long a node waits for the answer to a probe before it asks others to try. Keep it above the usual round trip,",
-            "and below ping_interval_ms.",
+            "How long a node waits for the answer to a probe before it asks others to try. A far node's round trip is added.",
+            "Keep it below ping_interval_ms.",
         ]
     ),
     key!(

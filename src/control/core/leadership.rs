@@ -41,7 +41,7 @@ impl RaftLeadership {
     pub fn on_changed(&mut self, term: u64, leader: Option<NodeId>, out: &mut Outbox) {
         (self.term, self.leader) = (term, leader);
         if leader.is_none() {
-            out.set_timer(ControlTimer::Leader, LEADER_WAIT);
+            out.set_timer(ControlTimer::Leader, LEADER_WAIT + 4 * out.slack);
         } else {
             self.is_leaderless = false;
             out.cancel_timer(ControlTimer::Leader);

@@ -1,7 +1,10 @@
 //! This node's lease on the leadership of its partitions; [`crate::lease`] has the rules. This module is pure.
 
+use std::time::Duration;
+
 use highwater_shards::ids::NodeId;
 use highwater_shards::mail::FromControl;
+use highwater_shards::repair::ShardCommand;
 use highwater_shards::time::Instant;
 
 use super::outbox::Outbox;
@@ -13,11 +16,13 @@ pub(super) struct OwnLease {
     durations: LeaseDurations,
     /// When the lease expires; `None` until the first lease is granted. It never moves back.
     until: Option<Instant>,
+    /// The slack that the shards know of.
+    sent_slack: Duration,
 }
 
 impl OwnLease {
     pub fn new(durations: LeaseDurations) -> Self {
-        Self { durations, until: None }
+        Self { durations, until: None, sent_slack: Duration::ZERO }
     }
 
     pub fn until(&self) -> Option<Instant> {
@@ -57,7 +62,11 @@ impl OwnLease {
         self.until = self.until.max(Some(until));
     }
 
-    pub fn send_to_shards(&self, out: &mut Outbox) {
+    pub fn send_to_shards(&mut self, out: &mut Outbox) {
+        let slack = out.slack;
+        if std::mem::replace(&mut self.sent_slack, slack) != slack {
+            out.broadcast(|| FromControl::Repair(ShardCommand::Slack(slack)));
+        }
         if let Some(until) = self.until {
             out.broadcast(|| FromControl::Lease { until });
         }

@@ -197,7 +197,7 @@ impl Lifecycle {
         self.stop = Some(deadline);
         if self.is_serving() && own.has_other_nodes(image) {
             self.phase = ControlPhase::TransferringLeadership { left: None };
-            out.set_timer(ControlTimer::Leave, LEADERSHIP_TRANSFER_TIMEOUT);
+            out.set_timer(ControlTimer::Leave, LEADERSHIP_TRANSFER_TIMEOUT + 4 * out.slack);
         } else {
             self.stop_shards(own, image, out);
         }
@@ -237,7 +237,7 @@ impl Lifecycle {
         {
             warn_of_sole_copies(image, own.node());
             self.phase = ControlPhase::Lingering;
-            out.set_timer(ControlTimer::Leave, SHUTDOWN_LINGER);
+            out.set_timer(ControlTimer::Leave, SHUTDOWN_LINGER + out.slack);
         }
     }
 
@@ -285,7 +285,7 @@ impl Lifecycle {
         out.cancel_timer(ControlTimer::Stop);
         if own.has_other_nodes(image) && own.committed(image).is_some_and(|info| !info.fenced) {
             self.phase = ControlPhase::FencingSelf;
-            out.set_timer(ControlTimer::FenceSelf, FENCE_SELF_TIMEOUT);
+            out.set_timer(ControlTimer::FenceSelf, FENCE_SELF_TIMEOUT + out.slack);
         } else {
             self.end(own, image, out);
         }

@@ -205,7 +205,8 @@ impl Control {
             }
             Input::ClusterId(id) => self.image.cluster_id = id,
             Input::Hint(hint) => self.controller.on_hint(hint),
-            Input::Heard(heard) if self.raft.leads() => {
+            Input::Heard(mut heard) if self.raft.leads() => {
+                heard.patience += self.out.slack;
                 self.controller.on_heard(now, &heard, &self.image);
                 self.declaration.iter_mut().for_each(|own| own.on_heard(&heard));
             }
@@ -245,6 +246,12 @@ impl Control {
     #[doc(hidden)]
     pub fn on_refused(&mut self, now: Instant, node: NodeId) {
         self.controller.on_refused(now, node, &self.image);
+    }
+
+    /// Sets the time to add to a wait for one answer of the farthest node.
+    #[doc(hidden)]
+    pub fn set_slack(&mut self, slack: Duration) {
+        self.out.slack = slack;
     }
 
     /// Notes that these nodes have just founded the cluster, so that its balancer is on by default.
@@ -323,7 +330,10 @@ impl Control {
         asking: LeaseRequest,
     ) -> bool {
         let is_being_fenced = self.controller.is_being_fenced(asking.node);
-        self.raft.leads() && may_grant(&self.image, times, raft_state, asking, is_being_fenced)
+        // For so long no voter elects another controller, whatever round trips it has measured.
+        let has_quorum = raft_state.quorum_age <= 2 * times.word_age_max;
+        let times = LeaseDurations { word_age_max: times.word_age_max + self.out.slack, ..times };
+        self.raft.leads() && has_quorum && may_grant(&self.image, times, raft_state, asking, is_being_fenced)
     }
 
     fn on_timer(&mut self, timer: ControlTimer) {

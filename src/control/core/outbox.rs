@@ -51,13 +51,21 @@ pub(super) struct Outbox {
     /// Time of the last input.
     now: Instant,
     shards: u16,
+    /// The time to add to a wait for one answer of the farthest node.
+    pub slack: Duration,
     outputs: VecDeque<Output>,
     timers: TimerTable<ControlTimer>,
 }
 
 impl Outbox {
     pub fn new(shards: u16) -> Self {
-        Self { now: Instant::ZERO, shards, outputs: VecDeque::new(), timers: TimerTable::default() }
+        Self {
+            now: Instant::ZERO,
+            shards,
+            slack: Duration::ZERO,
+            outputs: VecDeque::new(),
+            timers: TimerTable::default(),
+        }
     }
 
     pub fn now(&self) -> Instant {

@@ -67,7 +67,7 @@ struct DrainingReply {
 impl DrainingReplies {
     pub fn hold(&mut self, no: RequestNo, reply: Reply, partitions: Vec<PartitionId>, out: &mut Outbox) {
         assert!(!partitions.is_empty(), "a reply waits only for a change that is planned");
-        out.set_timer(ControlTimer::Drained(no), REPLY_WAIT_MAX);
+        out.set_timer(ControlTimer::Drained(no), REPLY_WAIT_MAX + 2 * out.slack);
         let earlier = self.0.insert(no, DrainingReply { reply, partitions });
         assert!(earlier.is_none(), "a request has one reply");
     }

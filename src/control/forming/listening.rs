@@ -16,6 +16,8 @@ use super::{ClusterId, show};
 /// How long a seed listens before it founds a cluster: four times [`CALL_INTERVAL`](super::CALL_INTERVAL).
 #[doc(hidden)]
 pub const LISTEN_TIME: Duration = Duration::from_secs(1);
+/// It listens so long while a connection is open, since a far member needs several round trips until its call arrives.
+const LISTEN_TIME_MAX: Duration = Duration::from_secs(4);
 /// The most that the time between two inputs counts. A process that was stalled has not taken its calls.
 const STEP_MAX: Duration = Duration::from_millis(250);
 /// Maximum number of callers that one round asks.
@@ -32,6 +34,7 @@ struct Caller {
 #[derive(Debug, Default)]
 pub(super) struct Listening {
     pub listened: Duration,
+    pub has_connections: bool,
     last_input: Option<Instant>,
     /// Needs no size limit, because only nodes that know the cluster's secret can call.
     callers: LiteMap<NodeId, Caller>,
@@ -44,7 +47,7 @@ impl Listening {
     }
 
     pub fn is_over(&self) -> bool {
-        self.listened >= LISTEN_TIME
+        self.listened >= if self.has_connections { LISTEN_TIME_MAX } else { LISTEN_TIME }
     }
 
     pub fn on_call(&mut self, now: Instant, node: NodeId, cluster: ClusterId, at: Option<Endpoint>) {

@@ -469,6 +469,12 @@ impl Forming {
         self.listening.on_call(now, node, cluster, at);
     }
 
+    /// Tells whether other hosts have connections to this node now.
+    #[doc(hidden)]
+    pub fn set_has_connections(&mut self, has_connections: bool) {
+        self.listening.has_connections = has_connections;
+    }
+
     /// Returns the next output. Drain to `None` after every input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()

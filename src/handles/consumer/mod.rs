@@ -125,7 +125,7 @@ impl ConsumerBuilder {
             }
             let mut consumer = self.open_loaded()?;
             let (env, since_ms) = (Arc::clone(&consumer.env), consumer.env.wall_ms());
-            env.timeout(END_LOOKUP_TIMEOUT, poll_fn(|cx| consumer.poll_latest(cx))).await;
+            env.timeout(END_LOOKUP_TIMEOUT + 3 * env.slack(), poll_fn(|cx| consumer.poll_latest(cx))).await;
             consumer.settle_latest(since_ms);
             Ok(consumer)
         })
@@ -390,7 +390,8 @@ impl Consumer {
         }
         let since_ms = self.env.wall_ms();
         if self.env.may_block() {
-            block_on_for(&mut poll_fn(|cx| self.poll_latest(cx)), END_LOOKUP_TIMEOUT);
+            let timeout = END_LOOKUP_TIMEOUT + 3 * self.env.slack();
+            block_on_for(&mut poll_fn(|cx| self.poll_latest(cx)), timeout);
         }
         self.settle_latest(since_ms);
     }

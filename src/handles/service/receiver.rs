@@ -307,7 +307,11 @@ impl ChannelPoller {
         };
         let response =
             match routes.submit(*partition, token, Op::Call(ServiceRequest::Poll(poll).encode(&[]))) {
-                Ok(true) => queues.env.timeout(POLL_TIMEOUT, answer).await.unwrap_or(Ok(None))?,
+                Ok(true) => queues
+                    .env
+                    .timeout(POLL_TIMEOUT + 3 * queues.env.slack(), answer)
+                    .await
+                    .unwrap_or(Ok(None))?,
                 _ => None,
             };
         self.check().map(|()| response)

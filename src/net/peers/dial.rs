@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use highwater_metadata::image::Endpoint;
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::tls::Tls;
+use highwater_shards::round_trip;
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use super::channel::RpcChannel;
 use super::handshake::{self, DialerParams};
@@ -88,14 +90,16 @@ impl PeersInner {
         let DialedSocket { stream, negotiated, tls, address } = dialed;
         let run = negotiated.peer_run();
         let HandshakeOutcome { peer, keys, .. } = *negotiated;
-        let channel =
-            tokio::time::timeout(self.config.connect_timeout, RpcChannel::over_tcp(stream, tls, keys))
-                .await
-                .map_err(|_| DialError::TimedOut)?
-                .map_err(|error| match error.kind() {
-                    std::io::ErrorKind::InvalidData => DialError::Tls { at: address, error },
-                    _ => error.into(),
-                })?;
+        let channel = tokio::time::timeout(
+            self.with_dial_slack(self.config.connect_timeout),
+            RpcChannel::over_tcp(stream, tls, keys),
+        )
+        .await
+        .map_err(|_| DialError::TimedOut)?
+        .map_err(|error| match error.kind() {
+            std::io::ErrorKind::InvalidData => DialError::Tls { at: address, error },
+            _ => error.into(),
+        })?;
         Ok(ReadyConnection { channel, peer, run, address })
     }
 
@@ -127,10 +131,11 @@ impl PeersInner {
                 std::io::Error::other("this is an address of the cluster that the drill has copied").into()
             );
         }
-        let limit = self.config.connect_timeout;
+        let (began, limit) = (Instant::now(), self.with_dial_slack(self.config.connect_timeout));
         let dial = async {
             let (mut stream, at) =
                 tcp::connect(at, limit).await.inspect_err(|error| self.report_if_port_closed(to, error))?;
+            self.slack.update(|slack| Some(slack?.max(round_trip::slack(began.elapsed()))));
             self.set_up(&stream, purpose, true)?;
             let credentials = self.credentials();
             let own = DialerParams { secret: &credentials.secrets[0], me, offer: credentials.offer, knows };

@@ -36,6 +36,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_shards::ids::NodeId;
+use highwater_shards::round_trip;
 use litemap::LiteMap;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
@@ -110,6 +111,8 @@ struct PeersInner {
     incoming: mpsc::Sender<Incoming>,
     incoming_bytes: Rc<Cell<usize>>,
     one_offs: Cell<u64>,
+    /// See [`Peers::set_slack`].
+    slack: Cell<Option<Duration>>,
     counters: RefCell<LiteMap<NodeId, Rc<PeerCounters>>>,
     refusals: RefCell<RefusalLog>,
     random: RefCell<Xoshiro256PlusPlus>,
@@ -169,6 +172,7 @@ impl Peers {
             incoming,
             incoming_bytes: Rc::default(),
             one_offs: Cell::new(0),
+            slack: Cell::new(None),
             counters: RefCell::default(),
             refusals: RefCell::default(),
             random: RefCell::new(Xoshiro256PlusPlus::seed_from_u64(config.seed)),
@@ -239,6 +243,13 @@ impl Peers {
         }
     }
 
+    /// Lengthens all deadlines for far peers, by `slack` for each answer. Until the next call of this method, the slack
+    /// also rises with the time that a new connection takes, since a node that starts has measured nothing else.
+    #[doc(hidden)]
+    pub fn set_slack(&self, slack: Duration) {
+        self.inner.slack.set(Some(slack));
+    }
+
     /// Returns the identity that this node presents in handshakes.
     pub fn me(&self) -> PeerIdentity {
         self.inner.me.get()
@@ -246,6 +257,7 @@ impl Peers {
 
     /// Connects to `at`, runs the mutual authentication, and returns the identity of the node there.
     pub async fn probe(&self, at: &Endpoint, deadline: Duration) -> Result<PeerIdentity, CallError> {
+        let deadline = self.inner.with_dial_slack(deadline);
         let probe = async {
             let _one = self.inner.one_off()?;
             Ok(self.inner.connect(at, None).await.map_err(|e| self.inner.dial_failure(at, &e))?.peer)
@@ -262,6 +274,7 @@ impl Peers {
         body: Bytes,
         deadline: Duration,
     ) -> Result<(PeerIdentity, Bytes), CallError> {
+        let deadline = self.inner.with_dial_slack(deadline);
         let call = async {
             let inner = &self.inner;
             let _one = inner.one_off()?;
@@ -285,6 +298,7 @@ impl Peers {
         body: Bytes,
         deadline: Duration,
     ) -> Result<(PeerIdentity, Bytes), CallError> {
+        let deadline = self.inner.with_dial_slack(deadline);
         let call = async {
             let inner = &self.inner;
             let _one = inner.one_off()?;
@@ -337,11 +351,19 @@ impl Network for Peers {
             .inner
             .link(to, class)
             .ok_or_else(|| CallError::Unreachable(format!("no address of node {to} is known")))?;
-        link.call(class, kind, body, deadline).await
+        let slack = round_trip::slack_for_bytes(self.inner.slack.get().unwrap_or_default(), body.len());
+        let deadline =
+            if link.disk.get().is_some() { deadline } else { self.inner.with_dial_slack(deadline) };
+        link.call(class, kind, body, deadline.saturating_add(slack)).await
     }
 }
 
 impl PeersInner {
+    /// Lengthens a time limit that covers the several round trips of a new connection.
+    fn with_dial_slack(&self, limit: Duration) -> Duration {
+        limit.saturating_add(3 * self.slack.get().unwrap_or_default())
+    }
+
     fn link(self: &Rc<Self>, to: NodeId, class: Class) -> Option<Rc<RpcLink>> {
         let has_quic = self.credentials.borrow().offer.quic_port.is_some();
         let lane = if has_quic { class } else { self.options.lane(class) };

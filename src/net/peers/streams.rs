@@ -110,8 +110,10 @@ impl Peers {
     ) -> Result<Stream, CallError> {
         let inner = &self.inner;
         let counters = inner.counters_of(to);
-        let opened =
-            tokio::time::timeout(inner.config.stream_timeout, inner.open_stream(from, to, shard, at));
+        let opened = tokio::time::timeout(
+            inner.with_dial_slack(inner.config.stream_timeout),
+            inner.open_stream(from, to, shard, at),
+        );
         let opened = opened.await.unwrap_or(Err(CallError::TimedOut));
         add(if opened.is_ok() { &counters.streams_dialed } else { &counters.streams_failed }, 1);
         opened

@@ -36,7 +36,7 @@ pub(super) struct MembershipDriver {
     roster: MembershipManager,
     raft: Raft,
     /// The minimum election timeout of the metadata log.
-    election_timeout: Duration,
+    pub election_timeout: Duration,
     result_sender: mpsc::Sender<TaskResult>,
     /// The Raft members that were last passed to [`Peers`].
     known: BTreeMap<NodeId, raft::Member>,
@@ -192,7 +192,11 @@ impl MembershipDriver {
 
     /// Whether a member answers this leader's heartbeats.
     pub(super) fn is_heard(&self, node: NodeId) -> bool {
-        self.raft.status().silent.get(&node).is_some_and(|time| *time < self.election_timeout)
+        self.is_heard_in(&self.raft.status(), node)
+    }
+
+    fn is_heard_in(&self, status: &raft::Status, node: NodeId) -> bool {
+        status.silent.get(&node).is_some_and(|time| *time < self.election_timeout + self.raft.slack())
     }
 
     pub(super) fn roll_call_context(&self) -> RollCallContext {
@@ -204,8 +208,7 @@ impl MembershipDriver {
     }
 
     fn leads_with_majority(&self, status: &raft::Status) -> bool {
-        let is_heard =
-            |node: &&NodeId| status.silent.get(node).is_some_and(|time| *time < self.election_timeout);
+        let is_heard = |node: &&NodeId| self.is_heard_in(status, **node);
         let heard = status.voters.iter().filter(|node| **node != status.node).filter(is_heard).count();
         status.leader == Some(status.node) && 2 * (heard + 1) > status.voters.len()
     }
@@ -242,7 +245,7 @@ impl MembershipDriver {
         }
         let mut others: Vec<NodeId> = status.voters.iter().copied().filter(|id| *id != status.node).collect();
         sort::by_key(&mut others, |id| {
-            let is_silent = status.silent.get(id).is_none_or(|silent| *silent > self.election_timeout);
+            let is_silent = !self.is_heard_in(&status, *id);
             (is_silent, Reverse(status.progress.get(id).and_then(|progress| progress.matched)))
         });
         let raft = self.raft.clone();

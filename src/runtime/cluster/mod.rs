@@ -8,6 +8,7 @@ mod addresses;
 pub mod balancer;
 mod calls;
 mod discovery;
+mod distances;
 mod gossip;
 mod kafka;
 mod lease;
@@ -36,6 +37,8 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use self::addresses::MemberCall;
 use self::balancer::{BalancerDriver, BalancerSetup};
+pub use self::distances::DistanceReport;
+use self::distances::Distances;
 use self::gossip::{GossipDriver, GossipSetup};
 pub use self::gossip::{GossipView, KeyChange, KeySecret, MemberInfo};
 use self::lease::PendingLeaseCalls;
@@ -107,6 +110,7 @@ pub struct ClusterDriver {
     run: u64,
     drill: Option<Drill>,
     mistake: MistakeState,
+    distances: Distances,
     may_vote: bool,
     /// Endpoints of the configured seeds, sorted by host and port.
     seeds: Vec<Endpoint>,
@@ -276,6 +280,8 @@ pub(crate) enum ClusterEffect {
     PortClosed(NodeId),
     /// Tell the control core that these nodes have just founded a cluster that is to balance itself.
     Founded(Vec<NodeId>),
+    /// Tell the control core how much longer to wait for the farthest node.
+    Slack(Duration),
     /// Tell the shards whether they refuse records.
     FoundedByMistake(bool),
     /// Persist the node's cluster identity, then call [`ClusterDriver::start_raft`].
@@ -348,6 +354,7 @@ impl ClusterDriver {
             applicants: handle.as_ref().map(|peers| peers.take_applicants(seed)),
             member,
             run: seed,
+            distances: Distances::default(),
             drill: Drill::of(&setup.data_dir),
             mistake: MistakeState::read(&setup.data_dir),
             may_vote,
@@ -463,7 +470,8 @@ impl ClusterDriver {
             ClusterEvent::Tick => {
                 self.call_absent(image);
                 self.tick_addresses(now);
-                Ok(self.check_members_and_renew_lease(image))
+                let slack = self.tick_distances(now);
+                Ok(slack.into_iter().chain(self.check_members_and_renew_lease(image)).collect())
             }
         }?;
         self.drain_addresses(image, &mut effects);
@@ -533,6 +541,8 @@ impl ClusterDriver {
     /// Passes one input to the state machine that forms a cluster, and carries out its outputs.
     fn form(&mut self, now: Instant, input: forming::Input) -> Result<Vec<ClusterEffect>, NodeError> {
         let ClusterPhase::Forming { forming, .. } = &mut self.state else { return Ok(Vec::new()) };
+        let stats = self.peers.as_ref().map(Peers::stats);
+        forming.set_has_connections(stats.is_some_and(|stats| stats.inbound + stats.unproven > 0));
         forming.handle(now, input);
         let outputs: Vec<Output> = std::iter::from_fn(|| forming.poll_output()).collect();
         let mut effects = Vec::new();

@@ -103,6 +103,7 @@ impl PeersSetup {
         };
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (peers, calls) = Peers::start_with(config, options, secret, me, Some(listener));
+        peers.set_slack(std::time::Duration::ZERO);
         #[cfg(feature = "quic")]
         let mut gossip = gossip;
         #[cfg(feature = "quic")]

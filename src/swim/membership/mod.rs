@@ -2,6 +2,7 @@
 //!
 //! This module runs on the control core and is pure.
 
+mod distance;
 mod hello;
 mod probe;
 mod rumors;
@@ -30,6 +31,7 @@ use super::outbox::{GossipNotice, GossipOutbox};
 use super::queue::BroadcastQueue;
 use super::suspicion::SuspicionBounds;
 use super::wire::{self, CHALLENGE_BYTES, GossipMessage};
+use distance::Distances;
 use hello::GossipHandshakes;
 use probe::ProbeState;
 use rumors::NewMemberLimiter;
@@ -64,6 +66,7 @@ pub struct Membership {
     pub(crate) outbox: GossipOutbox,
     pub(crate) health: LocalHealth,
     pub(crate) probes: ProbeState,
+    pub(crate) distances: Distances,
     pub(crate) hello: GossipHandshakes,
     pub(crate) sync: AntiEntropy,
     pub(crate) new_member_limiter: NewMemberLimiter,
@@ -114,6 +117,7 @@ impl Membership {
             session: GossipSession::default(),
             death_notified_at: None,
             relays: RelayAllowance::default(),
+            round_trip: Default::default(),
         };
         let challenges = [entropy.derive(2), entropy.derive(3)];
         Ok(Self {
@@ -126,6 +130,7 @@ impl Membership {
             outbox: GossipOutbox::default(),
             health: LocalHealth::default(),
             probes: ProbeState::default(),
+            distances: Distances::default(),
             hello: GossipHandshakes::new(challenges),
             sync: AntiEntropy::default(),
             new_member_limiter: NewMemberLimiter::new(now),
@@ -321,6 +326,9 @@ impl Membership {
                 self.compare_table_hashes(now, peer, view);
             }
             GossipMessage::Ack { nonce, view } => {
+                if let GossipPeer::Member(slot) = peer {
+                    self.measure_ack(now, slot, nonce);
+                }
                 self.on_ack(peer, nonce);
                 self.compare_table_hashes(now, peer, view);
             }

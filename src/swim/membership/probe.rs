@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use highwater_shards::round_trip::{excess, slack};
 use highwater_shards::time::Instant;
 
 use super::{GossipPeer, Membership, nanos};
@@ -25,9 +26,10 @@ const SKIPPED_SUSPECTS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct ProbeState {
-    /// Probes in flight: at most one regular probe and [`EXTRA_PROBES_MAX`] extra probes of new suspects.
+    /// Probes in flight: the regular ones, which overlap if their targets are far, and at most [`EXTRA_PROBES_MAX`] extra
+    /// probes of new suspects.
     in_flight: Vec<ActiveProbe>,
-    /// When the current regular probe ends and the next one begins.
+    /// When the next regular probe begins.
     next_at: Option<Instant>,
     nonce: u32,
     relays: Vec<RelayedProbe>,
@@ -148,18 +150,21 @@ impl Membership {
         }
     }
 
-    /// Starts a probe. Returns the time at which it ends.
+    /// Starts a probe. Returns the time at which the next regular one may begin.
     fn start_probe(&mut self, now: Instant, slot: MemberIndex, is_regular: bool) -> Instant {
         let nonce = self.probes.next_nonce();
-        let ends_at = now + self.health.scaled(self.config.ping_interval);
+        let next_at = now + self.health.scaled(self.config.ping_interval);
+        let round_trip = self.round_trip_to(slot);
+        self.distances.on_ping(now, self.members.get(slot).id, nonce);
         self.probes.in_flight.push(ActiveProbe {
             slot,
             id: self.members.get(slot).id,
             nonce,
             is_regular,
             began: now,
-            indirect_probe_at: Some(now + self.health.scaled(self.config.ping_timeout)),
-            ends_at,
+            indirect_probe_at: Some(now + self.health.scaled(self.config.ping_timeout) + excess(round_trip)),
+            // An indirect probe takes two more round trips.
+            ends_at: next_at + slack(round_trip),
             relays: 0,
             nacks_missing: 0,
             was_stalled: false,
@@ -170,7 +175,7 @@ impl Membership {
             GossipMessage::Ping { nonce, view: self.members.table_hash() },
             true,
         );
-        ends_at
+        next_at
     }
 
     /// Returns the member to probe in the next ping interval.
@@ -333,7 +338,8 @@ impl Membership {
         let own_nonce = self.probes.next_nonce();
         // A nack that is sent at this time reaches the requester before
         // its probe ends, even if its intervals are the shortest.
-        let nack_at = now + (self.config.ping_interval - self.config.ping_timeout) * 4 / 5;
+        let distance = excess(self.round_trip_to(slot));
+        let nack_at = now + (self.config.ping_interval - self.config.ping_timeout) * 4 / 5 + distance;
         self.probes.relays.push(RelayedProbe {
             nonce: own_nonce,
             target,
@@ -341,7 +347,7 @@ impl Membership {
             requester_id,
             requester_nonce: nonce,
             nack_at: Some(nack_at),
-            ends_at: now + self.config.ping_interval * 9,
+            ends_at: now + self.config.ping_interval * 9 + distance,
         });
         self.probes.relays_due = Some(self.probes.relays_due.map_or(nack_at, |due| due.min(nack_at)));
         self.stats.relays += 1;

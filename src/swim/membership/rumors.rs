@@ -331,7 +331,7 @@ impl Membership {
         let accuser = accuser
             .filter(|id| *id != self.members.get(slot).id)
             .filter(|id| self.members.find(*id).is_some_and(|slot| self.members.get(slot).status.is_live()));
-        let limits = self.limits();
+        let limits = self.limits_of(slot);
         let member = self.members.get_mut(slot);
         if let Some(suspicion) = &mut member.suspicion {
             let Some(accuser) = accuser else { return };
@@ -418,7 +418,7 @@ impl Membership {
     pub(crate) fn on_sign_of_life(&mut self, now: Instant, slot: MemberIndex) {
         match self.members.get(slot).status {
             Status::Suspect if self.config.extensions.evidence_veto => {
-                let limits = self.limits();
+                let limits = self.limits_of(slot);
                 let suspicion = self.members.get_mut(slot).suspicion.as_mut();
                 let counts = suspicion.expect("a suspect has a suspicion").restart_timer(now, &limits);
                 self.stats.vetoes += u64::from(counts);

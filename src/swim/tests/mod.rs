@@ -57,6 +57,7 @@ struct Net {
     events: Vec<(usize, Event)>,
     /// The loss rate, in datagrams per thousand. Losses are deterministic: they are chosen by hashing a counter.
     loss_permille: u64,
+    delay: Duration,
     deaf: Vec<usize>,
     mute: Vec<usize>,
 }
@@ -74,6 +75,7 @@ impl Net {
             delivered: Vec::new(),
             events: Vec::new(),
             loss_permille: 0,
+            delay: DELAY,
             deaf: Vec::new(),
             mute: Vec::new(),
         }
@@ -114,7 +116,7 @@ impl Net {
                     self.count += 1;
                     let lost = identity::mix(self.count) % 1000 < self.loss_permille;
                     if !lost && !self.mute.contains(&node) {
-                        self.queue.push(Reverse((self.now + DELAY, self.count, sent)));
+                        self.queue.push(Reverse((self.now + self.delay, self.count, sent)));
                     }
                 }
                 Output::Event(event) => self.events.push((node, event)),

@@ -275,3 +275,18 @@ fn a_member_that_started_with_a_stale_address_is_alive_to_all_once_it_corrects_i
         }
     }
 }
+
+#[test]
+fn far_members_are_measured_and_not_suspected_and_a_dead_one_is_still_found() {
+    let mut net = Net::joined(3);
+    net.delay = Duration::from_millis(100);
+    net.run(Duration::from_secs(5));
+    assert!(!net.events.iter().any(|(_, event)| matches!(event, Event::Died { .. })), "{:?}", net.events);
+    net.events.clear();
+    net.run(Duration::from_secs(60));
+    assert!(net.events.is_empty(), "{:?}", net.events);
+    assert_eq!(Vec::from_iter(net.node(0).round_trips().map(|(_, time)| time.as_millis())), [200, 200]);
+    net.nodes[2] = None;
+    net.run(Duration::from_secs(3));
+    assert_eq!([0, 1].map(|node| net.node(node).live_count()), [2, 2]);
+}

@@ -204,6 +204,11 @@ impl Swim {
         self.membership.members()
     }
 
+    #[doc(hidden)]
+    pub fn round_trips(&self) -> impl Iterator<Item = (&str, std::time::Duration)> {
+        self.membership.round_trips()
+    }
+
     /// Returns the number of live members, including the local member.
     pub fn live_count(&self) -> usize {
         self.membership.live_count()

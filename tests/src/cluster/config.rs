@@ -40,6 +40,8 @@ pub const METADATA_FROM: u64 = 1 << 48;
 pub const PRODUCERS_FROM: u64 = 1 << 49;
 /// The seeds from this one on have [disks that fill](super::space).
 pub const SPACE_FROM: u64 = 1 << 50;
+/// The seeds from this one on replicate over [far and narrow links](crate::wan).
+pub const FAR_FROM: u64 = 1 << 51;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -53,6 +55,9 @@ pub fn of_seed(seed: u64, swarm: bool) -> Config {
     }
     if super::users::is_users_seed(seed) {
         return super::users::of_seed(seed, features);
+    }
+    if seed >= FAR_FROM {
+        return with_far_links(seed, features);
     }
     if seed >= SPACE_FROM {
         return super::space::of_seed(seed, features);
@@ -203,6 +208,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         balancing: None,
         users: None,
         space: None,
+        far_links: Vec::new(),
     };
     let config = if quorum { with_quorum(config, r) } else { config };
     let config = if (groups || transactions || is_swarm) && !r.chance(100) {
@@ -215,6 +221,21 @@ pub fn with(seed: u64, features: Features) -> Config {
     let config = if forgets { with_deletions(config) } else { config };
     let config = if triggers { with_aims(config, r) } else { config };
     if is_swarm { with_apps(config, r) } else { config }
+}
+
+fn with_far_links(seed: u64, features: Features) -> Config {
+    let (mut r, ms) = (Rng::new(seed, "far links", 0), Duration::from_millis);
+    let near = with(*r.pick(&[0, DAMAGE_FROM, QUORUM_FROM]) + (seed - FAR_FROM) % GROUPS_FROM, features);
+    Config {
+        far_links: crate::wan::FarLink::draw_all(near.nodes, &mut r),
+        socket_bytes: 64 * 1024,
+        lag_max: near.lag_max + ms(*r.pick(&[1000, 3000])),
+        fault_every: ms(200)..ms(3000),
+        duration: near.duration + ms(5000),
+        batches: near.batches.min(30),
+        relieve_every: near.relieve_every.as_ref().map(|_| ms(200)..ms(2000)),
+        ..near
+    }
 }
 
 fn with_librdkafka(seed: u64, features: Features) -> Config {

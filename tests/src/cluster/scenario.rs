@@ -2,8 +2,8 @@
 
 use super::balancing::BALANCING_SEEDS;
 use super::config::{
-    AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, HANDLES_FROM, METADATA_FROM, MIRROR_FROM,
-    PRODUCERS_FROM, QUORUM_FROM, SPACE_FROM, SWARM_FROM, TRANSACTIONS_FROM, WIDE_FROM,
+    AIMED_FROM, DAMAGE_FROM, FAR_FROM, FORGETTING_FROM, GROUPS_FROM, HANDLES_FROM, METADATA_FROM,
+    MIRROR_FROM, PRODUCERS_FROM, QUORUM_FROM, SPACE_FROM, SWARM_FROM, TRANSACTIONS_FROM, WIDE_FROM,
 };
 use super::users::USER_SEEDS;
 
@@ -18,7 +18,7 @@ pub struct Scenario {
 
 impl Scenario {
     /// In the order of their seeds.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::new("plain", 0, "producers and consumers"),
         Self::new("groups", GROUPS_FROM, "consumer groups"),
         Self::new("transactions", TRANSACTIONS_FROM, "transactions"),
@@ -35,6 +35,7 @@ impl Scenario {
         Self::new("metadata", METADATA_FROM, "an administrator's requests, and snapshots of the metadata"),
         Self::new("producers", PRODUCERS_FROM, "producers with librdkafka's ways, behind Kafka's protocol"),
         Self::new("space", SPACE_FROM, "small disks that fill, and the deletion of a large topic"),
+        Self::new("far", FAR_FROM, "replication over links of up to 200 ms, some narrow"),
     ];
 
     const fn new(name: &'static str, first: u64, about: &'static str) -> Self {
@@ -84,6 +85,7 @@ mod tests {
             ("metadata", 48),
             ("producers", 49),
             ("space", 50),
+            ("far", 51),
         ] {
             assert_eq!(raw_seed(name, 7), Some((1 << bit) + 7), "{name}");
         }

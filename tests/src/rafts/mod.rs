@@ -9,6 +9,7 @@
 //! - [`world`] drives the simulation; [`checkers`] look at the
 //!   messages, at what control loops are told, and at what disks hold
 //! - [`older_copy`] lets a voter return from an older copy of its disk
+//! - [`regions`] runs the group with the real gossip and control cores, on far links
 //! - [`saboteur`] adds bugs, to test the checkers
 
 pub mod checkers;
@@ -16,6 +17,7 @@ pub mod disk;
 pub mod net;
 pub mod node;
 pub mod older_copy;
+pub mod regions;
 pub mod saboteur;
 pub mod workers;
 pub mod world;

@@ -136,6 +136,7 @@ counts! {
     nodes_cut_from_the_controller,
     /// Sends between shards that took longer because of a slow link.
     sends_delayed,
+    sends_queued,
     streams_without_credit,
     disk_ops_slowed,
     disk_ops_without_space,

@@ -176,6 +176,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if !end.can_take(socket_bytes) {
             return;
         }
+        let far = self.config.far_links.get_mut(from).map(|links| &mut links[to]);
+        self.counts.sends_queued +=
+            u64::from(far.as_ref().is_some_and(|link| link.latency(self.now) > link.delay));
+        let arrives = |bytes| arrives + far.map_or(Duration::ZERO, |link| link.send(self.now, bytes));
         let bytes = end.take(socket_bytes, arrives, &mut self.rngs.net);
         self.counts.sends_delayed += u64::from(!lag.is_zero());
         let (node, shard, conn, reason) = (end.node, end.shard, end.conn, end.outbox.flushed_for_close());

@@ -64,6 +64,9 @@ use crate::time::Instant;
 /// The delay between a refused ISR proposal and the next one.
 pub(crate) const PROPOSAL_BACKOFF: Duration = Duration::from_millis(200);
 
+/// For so long an acknowledgement of further records shows that a follower receives what its leader sends.
+const RECEIVING_FOR: Duration = Duration::from_secs(1);
+
 /// A replica's two log end offsets: one in memory and one on disk. `flushed <= log` always holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Ends {
@@ -140,6 +143,8 @@ struct ReplicaProgress {
     caught_up: Option<Instant>,
     /// The time of the replica's last acknowledgement, and the leader's log end offset at that time.
     heard: Option<(Instant, Offset)>,
+    /// When the replica last acknowledged further records, since it has subscribed or left the ISR.
+    advanced: Option<Instant>,
 }
 
 impl ReplicaProgress {
@@ -151,6 +156,12 @@ impl ReplicaProgress {
     /// this for the leader's own replica.
     fn is_caught_up(&self, now: Instant, log_end: Offset, lag_max: Duration) -> bool {
         self.ends.log == log_end || self.caught_up.is_some_and(|at| now - at <= lag_max)
+    }
+
+    /// Whether this follower gets its leader's records (rule R7). The high watermark cannot tell, since it stands still
+    /// while the ISR is too small.
+    fn is_receiving(&self, now: Instant, log_end: Offset) -> bool {
+        self.ends.log >= log_end || self.advanced.is_some_and(|at| now - at <= RECEIVING_FOR)
     }
 }
 
@@ -182,6 +193,7 @@ impl InSync {
                 registration: None,
                 caught_up: in_sync.then_some(now),
                 heard: None,
+                advanced: None,
             }
         };
         let replicas = replicas.iter().map(replica).collect();
@@ -215,7 +227,8 @@ impl InSync {
                 continue;
             };
             let proposed = if self.isr_proposal.is_some() { known.proposed } else { replica.in_sync };
-            *replica = ReplicaProgress { in_sync: replica.in_sync, proposed, ..*known };
+            let advanced = known.advanced.filter(|_| !known.in_sync);
+            *replica = ReplicaProgress { in_sync: replica.in_sync, proposed, advanced, ..*known };
         }
         self.replicas = next.replicas;
         ended
@@ -276,6 +289,7 @@ impl InSync {
             replica.ends = Ends { log, flushed: Offset::ZERO };
             replica.log_start = Offset::ZERO;
             replica.registration = Some(registration);
+            replica.advanced = None;
         }
     }
 
@@ -294,7 +308,9 @@ impl InSync {
         let Some(replica) = self.get_mut(node).filter(|r| r.registration == Some(registration)) else {
             return;
         };
-        replica.ends.log = replica.ends.log.max(ends.log);
+        if ends.log > replica.ends.log {
+            (replica.ends.log, replica.advanced) = (ends.log, Some(now));
+        }
         replica.ends.flushed = replica.ends.flushed.max(ends.flushed);
         replica.log_start = replica.log_start.max(log_start);
         if ends.log >= log_end {
@@ -379,7 +395,8 @@ impl InSync {
 
     /// If the ISR should change, returns the new ISR and records it as the pending proposal.
     /// - An eligible follower is added once it reaches the high watermark and the start of the leader epoch (rule R7 in
-    ///   `shards/README.md`). The parameter `threshold` supplies both offsets.
+    ///   `shards/README.md`). The parameter `threshold` supplies both offsets. The follower must also have the whole
+    ///   log, or have just acknowledged further records.
     /// - A lagging follower is removed, but only if `lag_max` is given.
     pub fn propose_isr(
         &mut self,
@@ -415,6 +432,7 @@ impl InSync {
             reached >= threshold.high_watermark
                 && reached >= threshold.epoch_start
                 && r.log_start >= self.log_start
+                && r.is_receiving(now, threshold.log_end)
                 && r.registration.is_some()
                 && node_status(r.node).is_some_and(|node| node.eligible && Some(node.epoch) == r.registration)
         };

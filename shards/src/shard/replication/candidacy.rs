@@ -227,7 +227,7 @@ impl Candidacies {
         let begins = (!leads && own.lacks_producer_state)
             || (!has_won && (must_ask || is_doubted || pending_veto.is_some()));
         if begins && !self.all.contains_key(&slot) {
-            self.begin(core.now, slot, assignment.partition, pending_veto);
+            self.begin(core, slot, assignment.partition, pending_veto);
         }
         let candidate = self.all.get_mut(&slot);
         let is_candidate = candidate.is_some();
@@ -242,12 +242,18 @@ impl Candidacies {
         is_candidate
     }
 
-    fn begin(&mut self, now: Instant, slot: Slot, partition: PartitionId, pending_veto: Option<PendingVeto>) {
+    fn begin(
+        &mut self,
+        core: &ReplicationCore,
+        slot: Slot,
+        partition: PartitionId,
+        pending_veto: Option<PendingVeto>,
+    ) {
         marks::reach(RareBranch::CandidateStands);
         let elected = self.elected.remove(&partition);
         let (elr, wait) = elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
-        let wait = if pending_veto.is_some() { VETO_WAIT } else { wait };
-        self.stand(slot, LeaderCandidate { pending_veto, ..LeaderCandidate::new(elr, now + wait) });
+        let wait = if pending_veto.is_some() { VETO_WAIT + 3 * core.slack } else { wait };
+        self.stand(slot, LeaderCandidate { pending_veto, ..LeaderCandidate::new(elr, core.now + wait) });
     }
 
     fn stand(&mut self, slot: Slot, candidate: LeaderCandidate) {

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Arguments;
+use std::time::Duration;
 
 use super::log_lines::{LogLineKind, LogLineLimiter};
 use super::peers::Peers;
@@ -25,6 +26,8 @@ pub(super) struct ReplicationCore {
     pub config: ReplicationConfig,
     /// The current time, as given to the shard with its latest input.
     pub now: Instant,
+    /// The time to add to a wait for one answer of the farthest node.
+    pub slack: Duration,
     pub peers: Peers,
     pub streams: Streams,
     pub timers: TimerTable<ReplicationTimer>,
@@ -42,6 +45,7 @@ impl ReplicationCore {
         Self {
             config,
             now: Instant::ZERO,
+            slack: Duration::ZERO,
             peers: Peers::default(),
             streams: Streams::default(),
             timers: TimerTable::default(),

@@ -53,8 +53,8 @@ enum DrainStage {
 }
 
 impl DrainStage {
-    fn paused(now: Instant, end: Offset) -> Self {
-        Self::Paused { end, until: now + WAIT_MAX }
+    fn paused(core: &ReplicationCore, end: Offset) -> Self {
+        Self::Paused { end, until: core.now + WAIT_MAX + core.slack }
     }
 }
 
@@ -87,9 +87,7 @@ impl Drains {
             Some(DrainStage::Requested(request)) if request.partition_epoch == assignment.partition_epoch => {
                 return;
             }
-            Some(DrainStage::Requested(_)) => {
-                DrainStage::paused(core.now, replicas.partitions[slot].log_end())
-            }
+            Some(DrainStage::Requested(_)) => DrainStage::paused(core, replicas.partitions[slot].log_end()),
             Some(stage) => stage,
             None => {
                 self.end(core, replicas, slot);
@@ -163,7 +161,7 @@ impl Drains {
             |end: Offset| is_ready_to_succeed(core.now, health, replicas, slot, &drain.succession, end);
         match stage {
             DrainStage::Due(_) | DrainStage::Approaching { .. } if drain.succession.is_stop => {
-                stage = DrainStage::paused(core.now, partition.log_end());
+                stage = DrainStage::paused(core, partition.log_end());
             }
             DrainStage::Due(at) if at <= core.now => {
                 stage = DrainStage::Approaching { end: partition.log_end(), until: core.now + APPROACH_MAX };
@@ -171,7 +169,7 @@ impl Drains {
             _ => {}
         }
         if matches!(stage, DrainStage::Approaching { end, .. } if has_reached(end)) {
-            stage = DrainStage::paused(core.now, partition.log_end());
+            stage = DrainStage::paused(core, partition.log_end());
         }
         let is_drained =
             matches!(stage, DrainStage::Paused { end, .. } if has_reached(end.max(early_acked_end)));

@@ -21,7 +21,7 @@ impl<'a> FollowerHealth<'a> {
         // A follower that does not know its producers and transactions could not lead.
         let lacks_producer_state =
             self.leading.log_infos(slot).any(|(of, log)| of.node == node && log.lacks_producer_state);
-        !lacks_producer_state && !self.stalls.is_stalled(now, node)
+        self.leading.is_subscribed(slot, node) && !lacks_producer_state && !self.stalls.is_stalled(now, node)
     }
 
     pub fn should_leave_isr(self, now: Instant, node: NodeId) -> bool {

@@ -49,7 +49,7 @@ impl TailCopy {
     ) -> bool {
         let (own, source) = (replicas.log_info(slot), best.id());
         let can_lead = core.peers.may_be_successor(best.node) && core.peers.is_running(best.node);
-        let gives_up_at = *self.gives_up_at.get_or_insert(core.now + COPY_TIME_MAX);
+        let gives_up_at = *self.gives_up_at.get_or_insert(core.now + COPY_TIME_MAX + core.slack);
         if can_lead && (gives_up_at <= core.now || own.lacks_producer_state || own.has_holes) {
             return false;
         }
@@ -64,7 +64,7 @@ impl TailCopy {
             return true;
         }
         if !waits {
-            (self.asked, self.waits_until) = (Some(source), core.now + COPY_TIME_MAX);
+            (self.asked, self.waits_until) = (Some(source), core.now + COPY_TIME_MAX + 4 * core.slack);
         }
         let due = if can_lead { self.waits_until.min(gives_up_at) } else { self.waits_until };
         core.timers.set(ReplicationTimer::Candidate(slot), due);

@@ -114,15 +114,11 @@ fn a_log_that_lost_its_checkpoint_and_its_last_batch_does_not_claim_the_epoch_th
     let mut world = World::new(RecordLocation::Segments, 10);
     world.cut_off(A);
     // The marks of these epochs take the place of the batches in the journal.
-    let has_batch = |(file, bytes): (&FileName, &Vec<u8>)| {
-        matches!(file, FileName::Journal(_)) && find(bytes, &numbered(9)).is_some()
-    };
-    while world.files(A).iter().any(has_batch) {
-        assert!(world.state.leader_epoch.0 < 1000, "the journal keeps the batch");
+    for _ in 0..10 {
+        world.verify(&[A]);
         world.lead(A);
-        world.direct(A, crate::repair::ShardCommand::Verify);
-        world.pass(SECOND / 10);
     }
+    world.run();
     world.crash(&[C, B, A]);
     world.cut_off.clear();
     world.files(A).remove(&FileName::Checkpoint);

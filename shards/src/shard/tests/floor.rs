@@ -103,3 +103,17 @@ fn the_report_of_a_follower_that_has_restarted_with_room_expires() {
     world.pass(15 * SECOND);
     assert_eq!(world.state.isr, ALL);
 }
+
+#[test]
+fn a_full_follower_at_the_high_watermark_gets_the_rest_and_enters_an_isr_that_is_too_small() {
+    let mut world = World::new(RecordLocation::Journal, 2);
+    world.crash(&[B]);
+    world.cut_off(C);
+    world.produce(Acks::Leader, keyed("unreplicated")).unwrap();
+    world.pass(20 * SECOND);
+    assert_eq!(world.state.isr, [A]);
+    set_full(&mut world, &[C], true);
+    world.cut_off.clear();
+    world.pass(5 * SECOND);
+    assert_eq!(world.state.isr, [A, C]);
+}

@@ -311,3 +311,42 @@ fn a_node_without_a_lease_answers_as_one_that_does_not_lead() {
     let token = cluster.append(A, 0, "c");
     assert_eq!(cluster.base(A, token), Some(2));
 }
+
+#[test]
+fn r7_followers_that_get_nothing_stay_out_although_they_are_at_the_high_watermark() {
+    let mut cluster = led_by_a(quorum(2));
+    let silent = |cluster: &mut Cluster| {
+        let now = cluster.now();
+        cluster.rig(A).shard.observe(now).silent_streams.len()
+    };
+    cluster.append(A, 0, "a");
+    cluster.after(Duration::from_secs(60));
+    cluster.held.extend([(A, B), (A, C)]);
+    cluster.append(A, 0, "b");
+    assert_eq!(silent(&mut cluster), 0, "the streams were idle until now");
+    cluster.after(Duration::from_secs(16));
+    assert_eq!(cluster.proposed(), [A]);
+    cluster.commit_isr(0);
+    cluster.break_streams(C);
+    cluster.after(Duration::from_secs(30));
+    assert_eq!(cluster.ends(A, 0), (0, 1, 2));
+    assert!(cluster.isr_proposals.is_empty());
+    assert_eq!(silent(&mut cluster), 2);
+    cluster.held.remove(&(A, B));
+    cluster.run();
+    assert_eq!(cluster.proposed(), [A, B]);
+    assert_eq!(silent(&mut cluster), 1);
+}
+
+#[test]
+fn r7_the_follower_of_an_idle_partition_enters_once_it_is_connected() {
+    let mut cluster = led_by_a(quorum(2));
+    cluster.append(A, 0, "a");
+    cluster.cut_off(C);
+    cluster.assign(0, A, 1, &[A, B], quorum(2));
+    cluster.after(Duration::from_secs(30));
+    assert!(cluster.isr_proposals.is_empty());
+    cluster.cut_off.clear();
+    cluster.after(Duration::from_secs(5));
+    assert_eq!(cluster.proposed(), [A, B, C]);
+}

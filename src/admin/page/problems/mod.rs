@@ -5,6 +5,7 @@ pub mod bucket;
 mod damage;
 pub mod floor;
 pub mod io_backend;
+pub mod links;
 #[cfg(feature = "mirror")]
 pub mod mirrors;
 mod mismatches;

@@ -128,8 +128,10 @@ impl PeersInner {
         }
         let mut attempt = QuicAttempt { quic, route: &route, began, has_succeeded: false };
         // The limit leaves the caller time for TCP.
-        let opened =
-            tokio::time::timeout(self.config.connect_timeout / 3, self.open(quic, &route, to, early));
+        let opened = tokio::time::timeout(
+            self.with_dial_slack(self.config.connect_timeout) / 3,
+            self.open(quic, &route, to, early),
+        );
         let opened = opened.await.unwrap_or_else(|late| Err(late.into()));
         attempt.has_succeeded = opened.is_ok();
         drop(attempt);

@@ -336,6 +336,12 @@ impl GossipDriver {
         Ok(words)
     }
 
+    /// Returns the round trips to the nodes that are alive.
+    pub fn round_trips(&self) -> Vec<(NodeId, Duration)> {
+        let GossipPhase::Running(swim) = &self.state else { return Vec::new() };
+        swim.round_trips().filter_map(|(name, time)| Some((NodeId(name.parse().ok()?), time))).collect()
+    }
+
     pub fn view(&self) -> GossipView {
         match &self.state {
             GossipPhase::Resolving { start } => {

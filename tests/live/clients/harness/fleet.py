@@ -27,7 +27,7 @@ from confluent_kafka.admin import (
     NewTopic,
     OffsetSpec,
 )
-from harness.nodes import DIRECT, PATIENCE_S, Nodes, wait_for
+from harness.nodes import DIRECT, PATIENCE_S, TIMEOUTS, Nodes, wait_for
 from kafka.errors import KafkaError as AdminError
 
 from kafka import KafkaAdminClient
@@ -87,13 +87,13 @@ class Fleet:
     # The values of `cores.io`, which the nodes take in turn.
     backends = ()
 
-    def __init__(self, binary, home, count=3, settings=SMALL, network=None, launcher=(), program=None):
+    def __init__(self, binary, home, count=3, settings=SMALL, network=None, launcher=(), program=None, timeouts=TIMEOUTS):
         self.binary, self.home, self.network, self.down = binary, home, network, set()
         self.paused, self.topics = set(), {}
         # Nodes whose journal lost files under them. They may end with status 5 and ask for a restart.
         self.may_end = set()
         home.mkdir(parents=True)
-        self.nodes = Nodes(home, count, network=network)
+        self.nodes = Nodes(home, count, timeouts, network)
         # An older binary, on which the tests are seen to fail, is not given keys that it would refuse.
         known = subprocess.run([binary, "config", "show-default"], capture_output=True, text=True, check=True).stdout
         settings = {key: value for key, value in (STEADY | settings).items() if has_key(known, key)}

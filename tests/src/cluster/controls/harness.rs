@@ -72,6 +72,7 @@ pub struct HarnessSettings {
     pub seed: u64,
     pub shards: u16,
     pub lease: LeaseDurations,
+    pub slack: Duration,
     pub first_rebalance_delay: Duration,
     pub placement: Placement,
     pub feature_level: FeatureLevel,
@@ -144,6 +145,7 @@ impl ControlHarness {
             declaration.bucket = file.has_bucket.then(|| "s3://simulated".to_owned());
             control = control.with_declaration(declaration, false);
         }
+        control.set_slack(settings.slack);
         self.control = Some(control);
     }
 

@@ -100,7 +100,9 @@ impl Plane<SimWire> for ControlPlanes {
     }
 
     fn start(&mut self, node: usize, cx: &mut ClusterCx<'_>) -> CheckResult {
+        let delay = cx.config.far_links.iter().map(|links| links[node].delay).max();
         let settings = HarnessSettings {
+            slack: highwater_shards::round_trip::slack(2 * delay.unwrap_or_default()),
             seed: cx.rng.draw(),
             shards: cx.config.shards[node],
             lease: LeaseDurations::of(self.patience),

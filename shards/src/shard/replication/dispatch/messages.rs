@@ -53,7 +53,7 @@ impl ShardReplication {
         if peer.leads {
             self.inbound.on_stream_opened(conn);
         } else {
-            self.leading.on_stream_opened(conn, peer);
+            self.leading.on_stream_opened(self.core.now, conn, peer);
         }
         if replicas.is_stopping {
             return self.close_stream(conn, CloseReason::Stopping);

@@ -193,6 +193,7 @@ impl ShardReplication {
             ShardCommand::Quorums(all) => self.candidacies.announce_quorums(all),
             ShardCommand::Vetoes(all) => self.candidacies.announce_vetoes(all),
             ShardCommand::Successions(all) => self.drains.announce(all),
+            ShardCommand::Slack(slack) => self.core.slack = slack,
             ShardCommand::Verify => {
                 replicas.storage.verify();
                 for slot in self.repairs.slots() {
@@ -272,6 +273,10 @@ impl ShardReplication {
 
     pub fn follower_stats(&self, replicas: &ReplicaCore) -> Vec<FollowerStats> {
         self.leading.follower_stats(self.core.now, replicas)
+    }
+
+    pub fn silent_streams(&self, now: Instant) -> Vec<(crate::ids::NodeId, std::time::Duration)> {
+        self.leading.silent_streams(now, self.core.slack)
     }
 
     pub fn observe(&self, now: Instant, replicas: &ReplicaCore) -> Vec<observation::Stream> {

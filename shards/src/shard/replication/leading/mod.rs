@@ -14,6 +14,7 @@
 
 mod offsets;
 mod sending;
+mod silence;
 mod throttle;
 mod urgency;
 
@@ -23,6 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use litemap::LiteMap;
 
+use self::silence::StreamSilence;
 use self::throttle::CatchUpRates;
 use self::urgency::CatchUpUrgency;
 use super::CATCH_UP_SHARE;
@@ -103,6 +105,7 @@ struct OutboundStream {
     latency_sample: Option<(Handle, Offset, Instant)>,
     /// Record bytes sent since the stream was opened.
     bytes_sent: u64,
+    silence: StreamSilence,
     /// What the follower has said of the log for which it is about to subscribe.
     announced_log_info: Option<(Handle, ReplicaLogInfo)>,
 }
@@ -113,6 +116,8 @@ struct FollowerSubscription {
     epoch: LeaderEpoch,
     /// The offset of the next record to send.
     next: Offset,
+    /// The log end in the follower's last acknowledgement. `acked <= next`.
+    acked: Option<Offset>,
     /// The high watermark and log start offset last sent to the follower.
     sent_ends: ReadEnds,
     /// Whether a send for this subscription is already pending: queued, throttled, or waiting for a segment read.
@@ -128,7 +133,7 @@ struct FollowerSubscription {
 }
 
 impl OutboundStream {
-    fn new(peer: StreamPeer) -> Self {
+    fn new(now: Instant, peer: StreamPeer) -> Self {
         Self {
             peer,
             subs: Map::default(),
@@ -141,6 +146,7 @@ impl OutboundStream {
             reads: 0,
             latency_sample: None,
             bytes_sent: 0,
+            silence: StreamSilence::since(now),
             announced_log_info: None,
         }
     }
@@ -160,6 +166,7 @@ impl OutboundStream {
 
     fn remove(&mut self, handle: Handle) -> Option<FollowerSubscription> {
         let sub = self.subs.remove(&handle)?;
+        self.silence.on_unsubscribed();
         assert!(
             sub.catch_up_in_flight.0 <= self.catch_up_bytes_in_flight,
             "the stream counts these bytes too"
@@ -223,9 +230,9 @@ impl Leading {
         Self { rates: CatchUpRates::new(catch_up_bytes_per_second), ..Self::default() }
     }
 
-    pub fn on_stream_opened(&mut self, conn: ConnId, peer: StreamPeer) {
+    pub fn on_stream_opened(&mut self, now: Instant, conn: ConnId, peer: StreamPeer) {
         assert!(!peer.leads, "a follower has dialed the stream");
-        let before = self.outbound.insert(conn, OutboundStream::new(peer));
+        let before = self.outbound.insert(conn, OutboundStream::new(now, peer));
         assert!(before.is_none(), "a stream opens once");
     }
 
@@ -262,6 +269,10 @@ impl Leading {
     /// Returns the partition of a subscription, or `None` if that has ended.
     pub fn subscribed(&self, conn: ConnId, handle: Handle) -> Option<Slot> {
         Some(self.outbound.get(&conn)?.subs.get(&handle)?.slot)
+    }
+
+    pub fn is_subscribed(&self, slot: Slot, node: NodeId) -> bool {
+        self.subscribers.get(&slot).into_iter().flatten().any(|subscriber| subscriber.node == node)
     }
 
     /// Notes what a follower says of its log. Returns the partition, unless the subscription is yet to come.
@@ -362,6 +373,7 @@ impl Leading {
                     slot,
                     epoch,
                     next,
+                    acked: None,
                     sent_ends: ends,
                     is_busy: recopies,
                     catch_up_in_flight: (0, next),
@@ -371,6 +383,7 @@ impl Leading {
                 };
                 let out = self.outbound.get_mut(&conn).expect("it was just found");
                 assert!(out.subs.insert(handle, sub).is_none(), "a handle names one subscription");
+                out.silence.on_sent(core.now);
                 if log_info.is_some() {
                     self.advance_tombstone_removal(core, replicas, slot);
                     offsets::send_leader_offsets(core, replicas, slot, Subscriber { node, conn, handle });
@@ -450,10 +463,12 @@ impl Leading {
         let StreamPeer { node, epoch: registration, .. } = out.peer;
         // An acknowledgement for a subscription that has ended is ignored,
         // because it is for another leader epoch or another position in the log.
-        let Some(&sub) = out.subs.get(&ack.handle) else { return Ok(None) };
+        let Some(sub) = out.subs.get_mut(&ack.handle) else { return Ok(None) };
         if ack.log_end > sub.next {
             return Err(StreamError::Impossible("an acknowledgement of records that were not sent"));
         }
+        (sub.acked, out.silence) = (Some(ack.log_end), StreamSilence::since(core.now));
+        let sub = *sub;
         let ends = Ends { log: ack.log_end, flushed: ack.flushed_end };
         let partition = &mut replicas.partitions[sub.slot];
         partition.on_follower_progress(core.now, node, registration, ends, ack.log_start);

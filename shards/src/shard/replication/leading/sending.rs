@@ -127,7 +127,14 @@ impl Leading {
                 self.unsubscribe_below_log_start(core, conn, handle, partition);
                 continue;
             }
-            if catches_up && replicas.full_followers.lacks_room_for(replicas, out.peer.node, partition.id) {
+            // The partition may wait for this follower, which enters the ISR only once it gets records (rule R7).
+            let is_awaited = || {
+                partition.is_under_min()
+                    && Some(sub.next) >= partition.epoch_start().max(Some(partition.high_watermark()))
+                    && !replicas.full_followers.is_bypassed(sub.slot, out.peer.node)
+            };
+            let is_limited = catches_up && !is_awaited();
+            if is_limited && replicas.full_followers.lacks_room_for(replicas, out.peer.node, partition.id) {
                 // The log start lets the follower free space.
                 let ends = partition.read_ends();
                 if std::mem::replace(&mut sub.sent_ends, ends).log_start != ends.log_start
@@ -142,7 +149,7 @@ impl Leading {
             }
             let credit = usize::try_from(out.credit).unwrap_or(0);
             let end = partition.log_end();
-            let most = if catches_up {
+            let most = if is_limited {
                 let per_second = match self.rates.allowance(core.now, partition.id, out.peer.node) {
                     Allowance::PausedUntil(until) => {
                         sub.is_busy = true;
@@ -251,6 +258,7 @@ impl Leading {
         sub.sent_ends = ends;
         sub.next = next;
         out.credit -= bytes as i64;
+        out.silence.on_sent(core.now);
         out.bytes_sent += bytes as u64;
         stats.bytes_out += bytes as u64;
         if catches_up {

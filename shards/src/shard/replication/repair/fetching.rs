@@ -99,7 +99,9 @@ impl Repairs {
         match core.streams.encoder_for(conn) {
             Some(encoder) => {
                 encoder.repair(handle, RepairMessage::RangeRequest(want));
-                core.timers.set(ReplicationTimer::RangeRequest, core.now + RESPONSE_TIMEOUT);
+                let slack =
+                    crate::round_trip::slack_for_bytes(core.slack, super::super::supplying::SUPPLY_BYTES);
+                core.timers.set(ReplicationTimer::RangeRequest, core.now + RESPONSE_TIMEOUT + slack);
                 None
             }
             None => self.on_range_timeout(core, replicas),
