@@ -10,7 +10,7 @@
 //! - The logs have the same retention settings and, under a limit on size, similar rates.
 //!
 //! Logs that qualified are expected to fill the next file too. They keep their new batches in memory and wait until
-//! that file is full. The wait ends early on shutdown, when memory or journal space runs low, or after [`WAIT_MAX`].
+//! that file is full. The wait ends early on shutdown, when memory or journal space runs low, or if the file fills too slowly.
 //! All other logs copy their batches to segments as usual.
 //!
 //! Adoption takes these steps, which the diagram summarizes:
@@ -54,11 +54,13 @@ const SHARES_MAX: u64 = 16;
 const SMALL_SHARES_MAX: u64 = 128;
 /// A shard with this many segments adopts no small shares, because every checkpoint lists all segments.
 const SEGMENTS_MAX: u64 = 100_000;
-/// Maximum time that logs postpone copying batches to segments, in the hope of hard-linking the journal file instead.
+/// How long logs postpone copying batches to segments, in the hope of hard-linking the journal file instead.
 ///
-/// Only a full file can be linked. The time counts from when the previous file became full. If a file fills more
-/// slowly, traffic is so low that copying is cheap.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+/// Only a full file can be linked. The time counts from when the previous file became full.
+const WAIT: Duration = Duration::from_secs(10);
+/// The wait is repeated while the file fills fast enough to be full within so many waits. Many shards on a slow disk
+/// each fill their files slowly, and copies would take half of that disk. At a still lower rate, copying is cheap.
+const WAITS_MAX: u32 = 6;
 
 #[derive(Debug, Default)]
 pub(super) struct Adoptions {
@@ -70,6 +72,10 @@ pub(super) struct Adoptions {
     hot: Vec<Slot>,
     /// When the high-volume logs stop postponing their segment writes, unless the current journal file fills first.
     hot_until: Instant,
+    /// The number of waits for the current journal file, the present one included.
+    waits: u32,
+    /// The bytes that were appended during the present wait.
+    wait_bytes: u64,
     /// Sequence number of the last chunk in the most recently filled journal file.
     full: u64,
     /// Recent appends as `(sequence number of the journal write, log, bytes)`, oldest first. Used to compute each log's
@@ -115,6 +121,7 @@ fn unmoved_in<'a>(
 
 impl Adoptions {
     pub fn on_appended(&mut self, slot: Slot, lsn: Lsn, len: u64) {
+        self.wait_bytes += len;
         match self.appended.back_mut() {
             Some((chunk, last, bytes)) if (*chunk, *last) == (lsn.chunk, slot) => *bytes += len,
             _ => self.appended.push_back((lsn.chunk, slot, len)),
@@ -174,7 +181,11 @@ impl Adoptions {
         replicas: &dyn ReplicationStateSource,
     ) {
         if self.due().is_some_and(|due| due <= core.now) {
-            self.set_hot(core, Vec::new());
+            if self.is_worth_another_wait(core) {
+                self.begin_wait(core.now, self.waits + 1);
+            } else {
+                self.set_hot(core, Vec::new());
+            }
         }
         for at in (0..self.waiting.len()).rev() {
             let slot = self.waiting[at];
@@ -202,7 +213,22 @@ impl Adoptions {
             journal.set_adopting(!hot.is_empty());
         }
         self.hot = hot;
-        self.hot_until = core.now + WAIT_MAX;
+        self.begin_wait(core.now, 1);
+    }
+
+    fn begin_wait(&mut self, now: Instant, waits: u32) {
+        (self.hot_until, self.waits, self.wait_bytes) = (now + WAIT, waits, 0);
+    }
+
+    fn is_worth_another_wait(&self, core: &StorageCore) -> bool {
+        let total_ms = (WAIT * (self.waits + 1)).as_millis() as i64;
+        let mut logs = self.hot.iter().filter_map(|&slot| core.logs.live(slot));
+        let is_written =
+            |log: &PartitionLog| log.tail.back().is_some_and(|last| core.now < last.arrived + WAIT / 2);
+        self.waits < WAITS_MAX
+            && logs.clone().any(is_written)
+            && self.wait_bytes >= core.config.journal.file_bytes / u64::from(WAITS_MAX)
+            && logs.all(|log| log.segment_span_ms() >= total_ms)
     }
 
     /// Selects the logs that may hard-link the full journal file `file` as a segment. Returns each selected log with
@@ -229,7 +255,7 @@ impl Adoptions {
         shares.retain(|(_, bytes, config)| {
             !config.compact
                 && *bytes <= config.segment_bytes.into()
-                && config.segment_ms >= WAIT_MAX.as_millis() as i64
+                && config.segment_ms >= WAIT.as_millis() as i64
         });
         let Some(&(.., largest)) = shares.iter().max_by_key(|share| share.1) else { return Vec::new() };
         // The share that an average byte belongs to. One hot log raises it, however many slow ones there are.

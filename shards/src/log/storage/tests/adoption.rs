@@ -191,6 +191,25 @@ fn a_checkpoint_that_names_an_adopted_segment_has_a_new_version() {
 }
 
 #[test]
+fn files_that_fill_in_half_a_minute_are_adopted_unless_segments_roll_sooner() {
+    for (pause_ms, segment_ms, adopts) in
+        [(2000, 600_000, true), (2000, 15_000, false), (8000, 600_000, false)]
+    {
+        let mut rig = rig(|rig| rig.log_config.segment_ms = segment_ms);
+        let batch = BatchBuilder::new().record(1, None, Some(&[7; 7000])).build();
+        // A file holds 15 of these.
+        for _ in 0..65 {
+            rig.append_batch(0, &batch, Urgency::Sync).unwrap();
+            rig.settle();
+            rig.wait(pause_ms);
+            rig.settle();
+        }
+        assert_eq!(adopted(&rig).len(), if adopts { 3 } else { 0 }, "{pause_ms}, {segment_ms}");
+        rig.check_contents();
+    }
+}
+
+#[test]
 fn the_rest_of_a_burst_is_copied_after_a_while() {
     let mut rig = rig(|_| {});
     bulk(&mut rig, 1);
