@@ -9,7 +9,7 @@ use std::time::Duration;
 use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::Durability;
 
-use crate::disk::{CrashKind, DiskConfig};
+use crate::disk::{CrashKind, DiskCaps, DiskConfig};
 pub use crate::features::{AppFeatures, Features};
 use crate::rng::Rng;
 use crate::world::SimFault;
@@ -59,6 +59,8 @@ pub struct Config {
     /// Whether faults are injected in bursts of three to five different kinds, instead of one at a time.
     pub storm: bool,
     pub disk: DiskConfig,
+    /// The caps of each node's disk. Only clusters have them, since a single node's checkers bound the time of a flush.
+    pub disk_caps: Option<DiskCaps>,
     /// Factor by which the operations of a slow disk take longer.
     pub slow_factor: u32,
     /// Latency of messages between two shards of a node, and between its control core and its shards.
@@ -207,6 +209,7 @@ impl Config {
                 read: us(10 * speed)..us(100 * speed),
                 prepare: us(300 * speed)..us(3000 * speed),
             },
+            disk_caps: None,
             slow_factor: small(r, 3..20),
             mail: us(0)..us(r.range(1..100)),
             streams: net.clone(),

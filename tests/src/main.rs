@@ -19,6 +19,7 @@ use highwater_sim::run::{NodeKind, RunParams};
 use highwater_sim::{logs, rafts};
 
 const BALANCER: &str = "balancer";
+const CLOUD_VOLUMES: &str = "cloud_volumes";
 const USERS: &str = "users";
 
 const USAGE: &str = "\
@@ -205,7 +206,7 @@ fn parse() -> Result<SimArgs, String> {
             }
             "--with" => {
                 args.with = words.value()?.split(',').map(str::to_owned).collect();
-                let known = [AppFeatures::ALL.names(), vec![BALANCER, USERS]].concat();
+                let known = [AppFeatures::ALL.names(), vec![BALANCER, CLOUD_VOLUMES, USERS]].concat();
                 if !args.with.iter().all(|name| known.contains(&name.as_str())) {
                     return Err(format!("--with takes some of {}", known.join(",")));
                 }
@@ -257,6 +258,7 @@ impl SimArgs {
         let SimRun::Nodes(job) = self.task(seed) else { return true };
         self.with.iter().all(|name| match name.as_str() {
             BALANCER => job.config().balancing.is_some(),
+            CLOUD_VOLUMES => job.config().disk_caps.is_some(),
             USERS => job.config().users.is_some(),
             name => job.config().apps.names().contains(&name),
         })

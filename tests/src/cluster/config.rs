@@ -8,7 +8,7 @@ use highwater_shards::mail::{Durability, LogConfig};
 
 pub use crate::config::Config;
 use crate::config::{AppFeatures, DamageScope, Features, SimTopic};
-use crate::disk::DiskConfig;
+use crate::disk::{DiskCaps, DiskConfig};
 use crate::rng::Rng;
 use crate::world::SimFault;
 
@@ -54,7 +54,7 @@ pub fn of_seed(seed: u64, swarm: bool) -> Config {
         return super::balancing::of_seed(seed, features);
     }
     if super::users::is_users_seed(seed) {
-        return super::users::of_seed(seed, features);
+        return with_drawn_disks(super::users::of_seed(seed, features));
     }
     if seed >= FAR_FROM {
         return with_far_links(seed, features);
@@ -84,7 +84,27 @@ pub fn of_seed(seed: u64, swarm: bool) -> Config {
         config.file_bytes = 64 * 1024;
         config.batch_bytes_max = 16 * 1024;
     }
-    config
+    if (SWARM_FROM..HANDLES_FROM).contains(&seed) { with_drawn_disks(config) } else { config }
+}
+
+fn with_drawn_disks(config: Config) -> Config {
+    if Rng::new(config.seed, "has cloud volumes", 0).chance(150) {
+        with_cloud_volumes(config)
+    } else {
+        config
+    }
+}
+
+/// Gives the nodes disks with flushes of up to 10 ms, and with a cloud's usual caps or a fraction of them.
+pub fn with_cloud_volumes(config: Config) -> Config {
+    let mut r = Rng::new(config.seed, "cloud volumes", 0);
+    let flush = Duration::from_millis(*r.pick(&[1, 2, 5, 10]));
+    let caps = DiskCaps {
+        writes_per_second: *r.pick(&[600, 3000]),
+        bytes_per_second: *r.pick(&[25_000_000, 125_000_000]),
+    };
+    let disk = DiskConfig { sync: flush / 2..flush, prepare: flush..flush * 3, ..config.disk };
+    Config { disk, disk_caps: Some(caps), ..config }
 }
 
 /// Returns the configuration of a cluster for a seed.
@@ -169,6 +189,7 @@ pub fn with(seed: u64, features: Features) -> Config {
             read: us(10 * speed)..us(100 * speed),
             prepare: us(300 * speed)..us(3000 * speed),
         },
+        disk_caps: None,
         slow_factor: small(r, 3..20),
         mail: us(0)..us(r.range(1..100)),
         net: us(10)..us(r.range(30..1500)),

@@ -21,6 +21,7 @@ use crate::world::Counts;
 use highwater_shards::log::precheck;
 
 mod aside;
+mod caps;
 mod crash_odds;
 mod damage;
 mod folders;
@@ -31,6 +32,7 @@ mod size;
 #[cfg(test)]
 mod tests;
 
+pub use caps::{CapBuckets, DiskCaps};
 use crash_odds::CrashOdds;
 use folders::{Inode, SimFolders, partition_of};
 use sectors::{SectorFile, SharedSectorFile, sector};

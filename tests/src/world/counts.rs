@@ -139,6 +139,8 @@ counts! {
     sends_queued,
     streams_without_credit,
     disk_ops_slowed,
+    /// Operations that waited for a disk's cap on writes or bytes.
+    disk_ops_capped,
     disk_ops_without_space,
     disk_ops_failed,
     /// Journal files that were left for the next one within their first 256 KiB.

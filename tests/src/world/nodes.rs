@@ -20,7 +20,7 @@ use super::{
 use crate::checkers::{CheckResult, broken, liveness};
 use crate::clocks;
 use crate::config::{Config, SLOW_AFTERMATH};
-use crate::disk::{CrashKind, SimDisk};
+use crate::disk::{CapBuckets, CrashKind, SimDisk};
 use crate::event_queue::FifoLane;
 use crate::front::is_kafka;
 use crate::judge::Judge;
@@ -69,6 +69,7 @@ pub(super) struct SimNode<B: SimNodeBuilder> {
     pub slow_until: Instant,
     /// The node's disks begin no operation before this time.
     pub disk_resumes: Instant,
+    cap_buckets: CapBuckets,
     /// When the node's latest full-disk fault ends.
     pub full_until: Instant,
 }
@@ -102,6 +103,7 @@ impl<B: SimNodeBuilder> SimNode<B> {
             fatal_expected: false,
             slow_until: Instant::ZERO,
             disk_resumes: Instant::ZERO,
+            cap_buckets: CapBuckets::default(),
             full_until: Instant::ZERO,
         }
     }
@@ -380,9 +382,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 &mut ConnEndpoint::Peer(link, side) => self.link_close(link, side, flush, reason),
             },
             Output::Disk(op) => {
+                let buckets = &mut self.nodes[node].cap_buckets;
+                let capped =
+                    self.config.disk_caps.map_or(Duration::ZERO, |caps| buckets.take(self.now, caps, &op));
+                self.counts.disk_ops_capped += u64::from(!capped.is_zero());
                 let submitted = self.host(node, shard).disk.submit(op);
                 let (op, latency) = submitted.map_err(|e| broken("disk contract", e))?;
-                let latency = latency + self.nodes[node].disk_resumes.since(self.now);
+                let latency = latency + capped + self.nodes[node].disk_resumes.since(self.now);
                 self.after(latency, WorldEvent::Shard(node, shard, incarnation, SimShardEvent::Disk(op)));
             }
             Output::Fatal(FatalReason::JournalDamaged { .. }) if self.config.rot => {
