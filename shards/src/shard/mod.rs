@@ -145,6 +145,10 @@ pub trait Machine {
         Instant::ZERO
     }
 
+    /// Tells the state machine whether a flush takes long even on the idle disk.
+    #[doc(hidden)]
+    fn set_slow_flushes(&mut self, _are_slow: bool) {}
+
     /// Tells the state machine how much bulk the disk takes without a noticeable delay, as the driver has `learnt`.
     /// Returns the figure to use instead, if one is configured.
     #[doc(hidden)]
@@ -786,6 +790,10 @@ impl<F: Front> Machine for Shard<F> {
 
     fn hurried_until(&self) -> Instant {
         self.replicas.pacing.urgent_until()
+    }
+
+    fn set_slow_flushes(&mut self, are_slow: bool) {
+        self.replicas.pacing.set_slow_flushes(are_slow);
     }
 
     fn agree_on_disk_window(&mut self, learnt: usize) -> Option<usize> {

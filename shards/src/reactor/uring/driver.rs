@@ -216,9 +216,12 @@ impl<M: Machine> ShardDriver<M> {
             self.busy = (busy, busy.saturating_sub(self.busy.0) * 100 > time * SATURATED_PERCENT);
             self.wall_clock_due = now + WALL_CLOCK_EVERY;
             self.machine.set_wall_clock(now, clock::wall_ms());
-            self.files.agree_on_window(|learnt| self.machine.agree_on_disk_window(learnt));
             spares::release_buffers();
         }
+        self.files.agree_on_window(|learnt, are_flushes_slow| {
+            self.machine.set_slow_flushes(are_flushes_slow);
+            self.machine.agree_on_disk_window(learnt)
+        });
         // New input waits in the kernel while small frames are left over.
         if self.backlog.small.is_empty() {
             self.reap(now);

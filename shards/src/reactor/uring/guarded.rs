@@ -119,6 +119,10 @@ impl<M: Machine> Machine for GuardedMachine<M> {
         self.with_ref(M::hurried_until).unwrap_or_default()
     }
 
+    fn set_slow_flushes(&mut self, are_slow: bool) {
+        self.with_mut(|machine| machine.set_slow_flushes(are_slow));
+    }
+
     fn agree_on_disk_window(&mut self, learnt: usize) -> Option<usize> {
         self.with_mut(|machine| machine.agree_on_disk_window(learnt))?
     }

@@ -2,6 +2,7 @@
 //!
 //! The journal is flushed in order, so an append waits for all bulk before it. While the shard is *urgent*, only a
 //! window of bulk, or one batch, may be unflushed. The small appends that came meanwhile are flushed before the next one.
+//! Where flushes are slow, they share the next one's flush instead, because the disk would idle during one of their own.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,6 +17,7 @@ const URGENT_FOR: Duration = Duration::from_secs(2);
 pub(super) struct BulkPacer {
     pub urgent_until: Instant,
     pub window_bytes: usize,
+    pub are_flushes_slow: bool,
     /// The unflushed bulk by journal write, and its sum.
     bulk: VecDeque<(Marker, usize)>,
     bulk_bytes: usize,
@@ -29,7 +31,16 @@ impl BulkPacer {
     pub fn new(window_bytes: usize) -> Self {
         let (small, gate, flushed) = (Marker(0), Marker(0), Marker(0));
         let (urgent_until, bulk) = (Instant::ZERO, VecDeque::new());
-        Self { urgent_until, window_bytes, bulk, bulk_bytes: 0, small, gate, flushed }
+        Self {
+            urgent_until,
+            window_bytes,
+            are_flushes_slow: false,
+            bulk,
+            bulk_bytes: 0,
+            small,
+            gate,
+            flushed,
+        }
     }
 
     pub fn mark_urgent(&mut self, now: Instant) {
@@ -65,6 +76,7 @@ impl BulkPacer {
     /// Whether `len` bytes of bulk must wait for the next flush.
     pub fn holds(&self, now: Instant, len: usize, is_small: bool) -> bool {
         let is_full = self.bulk_bytes > 0 && self.bulk_bytes + len > self.window_bytes;
-        now < self.urgent_until && (is_full || (!is_small && self.flushed < self.gate))
+        let is_gated = !is_small && !self.are_flushes_slow && self.flushed < self.gate;
+        now < self.urgent_until && (is_full || is_gated)
     }
 }

@@ -42,6 +42,10 @@ impl Pacing {
         self.bulk_pacer.window_bytes = bytes;
     }
 
+    pub fn set_slow_flushes(&mut self, are_slow: bool) {
+        self.bulk_pacer.are_flushes_slow = are_slow;
+    }
+
     pub fn urgent_until(&self) -> Instant {
         self.bulk_pacer.urgent_until
     }

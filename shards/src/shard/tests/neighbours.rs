@@ -141,6 +141,20 @@ fn a_small_durable_append_waits_for_one_batch_of_bulk_at_most() {
 }
 
 #[test]
+fn where_flushes_are_slow_small_appends_get_none_of_their_own() {
+    for are_slow in [false, true] {
+        let mut rig = rig(Fairness { modest_bytes: 1000, ..Fairness::default() }, |_| {});
+        rig.shard.set_slow_flushes(are_slow);
+        let first = send(&mut rig, QUIET, 1, 200);
+        written_until(&mut rig, first);
+        let bulk = [(); 3].map(|()| send(&mut rig, BULK, 1, 400_000));
+        send(&mut rig, QUIET, 1, 200);
+        written_until(&mut rig, bulk[0]);
+        assert_eq!(appended(&rig), 3 + u64::from(are_slow));
+    }
+}
+
+#[test]
 fn bulk_has_the_whole_journal_again_when_the_small_appends_end() {
     let mut rig = rig(Fairness::default(), |_| {});
     send(&mut rig, QUIET, 1, 200);

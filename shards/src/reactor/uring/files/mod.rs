@@ -30,6 +30,7 @@ mod read;
 mod read_buffers;
 mod removal;
 mod schedule;
+mod window;
 
 use std::collections::VecDeque;
 use std::ffi::CString;
@@ -58,14 +59,14 @@ use fresh_block::FreshBlock;
 use gather::VectoredWrite;
 pub(super) use journal::JournalDir;
 use journal::{JournalWrite, check_parts};
-use paced::{SMALL_BYTES, SchedulerTicket};
+use paced::SchedulerTicket;
 pub(super) use partitions::PartitionsDir;
 use prepare::{PrepareJob, ZeroBuffer};
 use read::{FileRead, ReadCheck};
 #[cfg(test)]
 pub(super) use removal::FileRemoval;
-use schedule::DiskScheduler;
 pub(crate) use schedule::SharedDevice;
+use schedule::{DiskScheduler, SMALL_BYTES};
 
 /// Maximum size of one write or read, in bytes. A larger request is a bug in the caller.
 const TRANSFER_MAX: usize = 1 << 30;
@@ -162,6 +163,7 @@ pub(super) struct ShardFiles {
     /// The ticket of each entry of `ops`.
     tickets: Vec<SchedulerTicket>,
     scheduler: DiskScheduler,
+    window_offer_due: Instant,
     doorbells: Arc<[Arc<Doorbell>]>,
     /// The start of this turn of the loop.
     pub now: Instant,
@@ -208,6 +210,7 @@ impl ShardFiles {
             ops: Vec::new(),
             tickets: Vec::new(),
             scheduler: DiskScheduler::new(device_handle.device, shard.0.into()),
+            window_offer_due: Instant::ZERO,
             doorbells: device_handle.doorbells,
             now: Instant::ZERO,
             free: Vec::new(),
@@ -262,11 +265,6 @@ impl ShardFiles {
     /// Tells the scheduler until when this shard expects small durable appends.
     pub fn set_urgent_until(&mut self, until: Instant) {
         self.scheduler.set_urgent_until(until);
-    }
-
-    /// Offers the scheduler's window to `agree`, which may return a fixed one.
-    pub fn agree_on_window(&mut self, agree: impl FnOnce(usize) -> Option<usize>) {
-        agree(self.scheduler.window_bytes()).into_iter().for_each(|bytes| self.scheduler.fix_window(bytes));
     }
 
     /// Starts an operation. Its event is added to `events` when it ends, which may be before this call returns.
@@ -488,7 +486,7 @@ impl ShardFiles {
         let is_abandoned = self.stopping && op.has_steps();
         let is_continued = matches!(op, FileOp::Write(_) | FileOp::Read { .. }) && flushed.is_none();
         self.ops[slot as usize] = Some(op);
-        if !self.flush_slice(ring, slot, result, outcome) {
+        if !self.flush_slice(ring, slot, result, outcome, flushed.is_some()) {
             if outcome.is_some() || is_abandoned {
                 let op = self.vacate(slot).expect("it was just put there");
                 if let Some(outcome) = outcome {
@@ -684,12 +682,11 @@ impl ShardFiles {
     fn submit(&mut self, ring: &mut Ring, op: FileOp) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.ops.push(None);
-            self.tickets.push(SchedulerTicket::new(None));
+            self.tickets.push(SchedulerTicket::default());
             u32::try_from(self.ops.len() - 1).expect("the log bounds its outstanding operations")
         });
         self.ops[slot as usize] = Some(op);
-        self.tickets[slot as usize] =
-            SchedulerTicket::new(self.scheduler.can_sample_latency(self.now).then_some(self.now));
+        self.tickets[slot as usize] = SchedulerTicket::default();
         self.admit(ring, slot);
     }
 

@@ -4,21 +4,20 @@
 //! cache, and the flush of the next small append would have to write it all.
 
 use std::os::fd::RawFd;
+use std::time::Duration;
 
 use super::super::ring::Ring;
-use super::schedule::{IoClass, IoDemand, IoDirection, IoGrant};
+use super::schedule::{IoClass, IoDemand, IoDirection, IoGrant, SMALL_BYTES};
 use super::{FileOp, ShardFiles, TRANSFER_MAX};
 use crate::log::disk::{DiskError, DiskPurpose};
 use crate::time::Instant;
 
-/// A read or write of at most this many bytes never waits. A flush or a removal counts as this many.
-pub(super) const SMALL_BYTES: usize = 64 * 1024;
+/// The window grows only while it is used, so the shard's pacing of bulk has to follow it closely.
+const WINDOW_OFFER_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How an operation stands with the scheduler.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct SchedulerTicket {
-    /// When the operation began, if the device was clear then.
-    timed: Option<Instant>,
     /// When the step in flight was submitted.
     pub pushed: Instant,
     grant: Option<IoGrant>,
@@ -31,17 +30,6 @@ pub(super) struct SchedulerTicket {
 }
 
 impl SchedulerTicket {
-    pub fn new(timed: Option<Instant>) -> Self {
-        Self {
-            timed,
-            pushed: Instant::ZERO,
-            grant: None,
-            is_slice: false,
-            flushing: None,
-            holds_descriptor: false,
-        }
-    }
-
     /// Returns the most that the next step may write.
     pub fn bytes_max(&self) -> usize {
         self.grant.as_ref().filter(|_| self.is_slice).map_or(TRANSFER_MAX, |grant| grant.bytes)
@@ -49,6 +37,17 @@ impl SchedulerTicket {
 }
 
 impl ShardFiles {
+    /// Offers the scheduler's window to `agree` if that is due, and says whether flushes are slow. `agree` may return a
+    /// fixed window.
+    pub fn agree_on_window(&mut self, agree: impl FnOnce(usize, bool) -> Option<usize>) {
+        if self.window_offer_due <= self.now {
+            self.window_offer_due = self.now + WINDOW_OFFER_INTERVAL;
+            if let Some(bytes) = agree(self.scheduler.window_bytes(), self.scheduler.are_flushes_slow()) {
+                self.scheduler.fix_window(bytes);
+            }
+        }
+    }
+
     /// Starts the steps that the scheduler lets go. Call this at the end of each turn, and at [`Self::due`].
     pub fn dispatch(&mut self, ring: &mut Ring) {
         self.resume_waiting(ring);
@@ -57,7 +56,7 @@ impl ShardFiles {
         }
         while let Some((slot, grant)) = self.scheduler.pop(self.now) {
             let ticket = &mut self.tickets[slot as usize];
-            ticket.is_slice &= grant.is_some();
+            ticket.is_slice = grant.as_ref().is_some_and(|grant| grant.is_slice);
             ticket.grant = grant;
             self.counters.scheduled += 1;
             self.push(ring, slot);
@@ -84,15 +83,10 @@ impl ShardFiles {
         if matches!(op, FileOp::Write(_)) {
             // A flush of buffered writes could take the error that the journal's own flush must report.
             demand.is_divisible = self.journal.direct;
-            // This shard's small appends wait for the write, and the shard lets only a window of bulk into its journal.
             if self.scheduler.is_urgent(self.now) {
-                ticket.is_slice = demand.is_divisible && self.scheduler.is_another_urgent(self.now);
-                let bytes_max = if ticket.is_slice { self.scheduler.window_bytes() } else { usize::MAX };
-                ticket.grant = Some(self.scheduler.take(IoDirection::Writes, demand.bytes.min(bytes_max)));
-                return self.push(ring, slot);
+                demand.class = IoClass::Urgent;
             }
         }
-        ticket.is_slice = demand.is_divisible;
         self.scheduler.push(self.now, slot, demand);
     }
 
@@ -104,6 +98,7 @@ impl ShardFiles {
         slot: u32,
         result: i32,
         outcome: Option<Result<(), DiskError>>,
+        is_slice_flushed: bool,
     ) -> bool {
         let ticket = &mut self.tickets[slot as usize];
         let is_written = std::mem::take(&mut ticket.is_slice) && result > 0 && !self.stopping;
@@ -116,14 +111,13 @@ impl ShardFiles {
                 }
             }
             op => {
-                if let (FileOp::Write(write), Some(began)) = (op, ticket.timed)
-                    && write.flushing
-                    && write.len <= SMALL_BYTES
-                    && self.scheduler.can_sample_latency(self.now)
-                {
-                    self.scheduler.on_small_write(self.now - began);
+                if matches!(op, FileOp::SyncJournal { .. }) {
+                    self.scheduler.on_journal_flushed(self.now);
                 }
-                self.release(slot);
+                if let Some(grant) = ticket.grant.take() {
+                    let is_flushed = is_slice_flushed || matches!(op, FileOp::Write(write) if write.flushing);
+                    self.scheduler.release(self.now, &grant, is_flushed);
+                }
                 return false;
             }
         }
@@ -131,9 +125,10 @@ impl ShardFiles {
         true
     }
 
+    /// Gives back the grant of a step that did not write.
     pub(super) fn release(&mut self, slot: u32) {
         if let Some(grant) = self.tickets[slot as usize].grant.take() {
-            self.scheduler.release(self.now, &grant);
+            self.scheduler.release(self.now, &grant, false);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! While no shard on the device has *urgent* (small, durable) appends, every operation starts at once. Otherwise all
 //! shards together have one *window* of reads and one of writes in flight. The window is what the disk does within a
-//! target time. It shrinks and grows with the measured times, unless it is configured.
+//! target time. `window.rs` learns it, unless it is configured.
 //!
 //! The first operation of each class has a deadline, which is the later the less urgent the class is. The earliest one
 //! on the device goes next, so no class starves. Shards share only atomic counters. A race between them lets one
@@ -16,14 +16,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
-use crate::log::disk::{DISK_WINDOW_BYTES, SECTOR};
+use super::window::{DiskWindow, TARGET_MIN};
 use crate::time::Instant;
 
-const WINDOW_BYTES_MIN: usize = 128 * 1024;
-const WINDOW_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The target time is this multiple of a small durable write's, so that a window keeps a distant disk mostly busy.
-const TARGET_FACTOR: u32 = 3;
-const TARGET_MIN: Duration = Duration::from_millis(1);
+/// A read or write of at most this many bytes never waits. A flush or a removal counts as this many.
+pub(super) const SMALL_BYTES: usize = 64 * 1024;
+/// The size of a *probe*: a slice that runs alone, to measure the disk's idle latency.
+const PROBE_BYTES: usize = 16 * 1024;
 /// How often a waiting shard looks again although nobody has woken it.
 const RETRY: Duration = Duration::from_millis(5);
 /// A shard that has not looked for this long is busy or paused, and is passed over.
@@ -34,9 +33,12 @@ const URGENCY_STEP: Duration = Duration::from_millis(100);
 /// Who waits for an operation, from the most urgent to the least. Small reads and writes come before them all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum IoClass {
+    /// A large write to the journal of an urgent shard. It waits only for a probe, because small appends are behind it,
+    /// and the shard lets only a window of bulk into its journal.
+    Urgent,
     /// A read for a consumer.
     ConsumerRead,
-    /// A large write to the journal.
+    /// A large write to another journal.
     Bulk,
     /// A read for a replica that is behind or damaged.
     CatchUp,
@@ -49,7 +51,7 @@ pub(super) enum IoClass {
 }
 
 /// The deadline of each class, in target times.
-const DEADLINE_FACTORS: [u32; 6] = [0, 0, 2, 3, 3, 16];
+const DEADLINE_FACTORS: [u32; 7] = [0, 0, 0, 2, 3, 3, 16];
 
 /// Reads have a window of their own, since most come from the page cache and no flush has to cover them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,8 +64,7 @@ pub(super) enum IoDirection {
 #[derive(Debug)]
 pub(crate) struct SharedDevice {
     urgent_until: AtomicU64,
-    window_bytes: AtomicUsize,
-    target: AtomicU64,
+    window: DiskWindow,
     in_flight: [AtomicUsize; 2],
     shards: Box<[DeviceShard]>,
 }
@@ -87,8 +88,7 @@ impl SharedDevice {
         };
         Self {
             urgent_until: 0.into(),
-            window_bytes: DISK_WINDOW_BYTES.into(),
-            target: nanos(TARGET_MIN).into(),
+            window: DiskWindow::new(),
             in_flight: Default::default(),
             shards: (0..shards).map(member).collect(),
         }
@@ -113,9 +113,21 @@ pub(super) struct IoDemand {
 #[derive(Debug)]
 pub(super) struct IoGrant {
     pub bytes: usize,
+    /// Whether the step is cut down to `bytes`, and flushed under this grant.
+    pub is_slice: bool,
     direction: IoDirection,
-    /// When the step began, if its duration shows whether the window has the right size.
-    sample_start: Option<Instant>,
+    began: Instant,
+    sample: Option<IoSample>,
+}
+
+/// What the duration of a write and its flush shows.
+#[derive(Clone, Copy, Debug)]
+enum IoSample {
+    IdleLatency,
+    /// Whether the window has the right size. `load_bytes` were in flight, the write's own included.
+    Window {
+        load_bytes: usize,
+    },
 }
 
 #[derive(Debug, Default)]
@@ -133,9 +145,8 @@ pub(super) struct DiskScheduler {
     queues: [[IoClassQueue; DEADLINE_FACTORS.len()]; 2],
     queued: usize,
     urgent_until: Instant,
-    is_window_fixed: bool,
-    /// About the time of the fastest recent small durable write.
-    fastest_write: Duration,
+    /// The urgent writes that wait for the journal's own flush: when the first began, and their bytes.
+    unflushed: Option<(Instant, usize)>,
     /// The shards that are next in a direction in which there may be room now. The driver wakes them.
     pub to_wake: Vec<usize>,
 }
@@ -148,19 +159,21 @@ impl DiskScheduler {
             queues: Default::default(),
             queued: 0,
             urgent_until: Instant::ZERO,
-            is_window_fixed: false,
-            fastest_write: TARGET_MIN / TARGET_FACTOR,
+            unflushed: None,
             to_wake: Vec::new(),
         }
     }
 
     pub fn window_bytes(&self) -> usize {
-        self.device.window_bytes.load(Relaxed)
+        self.device.window.bytes()
+    }
+
+    pub fn are_flushes_slow(&self) -> bool {
+        self.device.window.are_flushes_slow()
     }
 
     pub fn fix_window(&mut self, bytes: usize) {
-        self.is_window_fixed = true;
-        self.device.window_bytes.store(bytes.next_multiple_of(SECTOR).max(SECTOR), Relaxed);
+        self.device.window.fix(bytes);
     }
 
     pub fn set_urgent_until(&mut self, until: Instant) {
@@ -179,7 +192,7 @@ impl DiskScheduler {
         now < self.urgent_until
     }
 
-    pub fn is_another_urgent(&self, now: Instant) -> bool {
+    fn is_another_urgent(&self, now: Instant) -> bool {
         self.others().any(|(_, other)| now.as_nanos() < other.urgent_until.load(Relaxed))
     }
 
@@ -187,42 +200,25 @@ impl DiskScheduler {
         self.device.shards.iter().enumerate().filter(|(shard, _)| *shard != self.shard)
     }
 
-    /// Whether the device is scheduled and has no large write in flight.
-    pub fn can_sample_latency(&self, now: Instant) -> bool {
-        self.is_any_urgent(now) && self.device.in_flight[IoDirection::Writes as usize].load(Relaxed) == 0
-    }
-
-    /// Learns how near the disk is from a small durable write that began while the device was clear. One that waited
-    /// for a window would raise the target, and with it the window, without end.
-    pub fn on_small_write(&mut self, took: Duration) {
-        self.fastest_write =
-            took.min(self.fastest_write + self.fastest_write / 64 + Duration::from_micros(1));
-        let target = nanos((self.fastest_write * TARGET_FACTOR).max(TARGET_MIN));
-        if target.abs_diff(self.device.target.load(Relaxed)) > target / 32 {
-            self.device.target.store(target, Relaxed);
+    fn deadline(&self, now: Instant, demand: IoDemand) -> Instant {
+        if demand.class == IoClass::Urgent {
+            return Instant::ZERO;
         }
-    }
-
-    fn deadline(&self, now: Instant, class: usize) -> Instant {
-        now + Duration::from_nanos(self.device.target.load(Relaxed)) * DEADLINE_FACTORS[class]
+        // A checkpoint has many small steps in a row. On a slow disk it would fall behind if each waited for windows.
+        let unit = if demand.bytes <= SMALL_BYTES { TARGET_MIN } else { self.device.window.target() };
+        now + unit * DEADLINE_FACTORS[demand.class as usize]
     }
 
     /// Queues the next step of the operation in `slot`.
     pub fn push(&mut self, now: Instant, slot: u32, demand: IoDemand) {
         let class = demand.class as usize;
-        let deadline = self.deadline(now, class);
+        let deadline = self.deadline(now, demand);
         let queue = &mut self.queues[demand.direction as usize][class];
         if queue.steps.is_empty() {
             queue.deadline = deadline;
         }
         queue.steps.push_back((slot, demand));
         self.queued += 1;
-    }
-
-    /// Counts a step that cannot wait, so that others do.
-    pub fn take(&mut self, direction: IoDirection, bytes: usize) -> IoGrant {
-        self.device.in_flight[direction as usize].fetch_add(bytes, Relaxed);
-        IoGrant { bytes, direction, sample_start: None }
     }
 
     /// Returns an operation that may go on now. It has no grant if no shard on the device is urgent any more.
@@ -239,31 +235,41 @@ impl DiskScheduler {
         let (slot, demand) = self.queues[direction as usize][class].steps[0];
         let mut grant = None;
         if self.is_any_urgent(now) {
-            if self
+            let is_another_first = self
                 .next_of_others(now, direction)
-                .is_some_and(|other| other < (deadline.as_nanos(), self.shard))
-            {
+                .is_some_and(|other| other < (deadline.as_nanos(), self.shard));
+            if is_another_first && demand.class != IoClass::Urgent {
                 return None;
             }
-            let window = self.window_bytes();
-            let bytes = if demand.is_divisible { demand.bytes.min(window) } else { demand.bytes };
-            let add = |taken| (taken == 0 || taken + bytes <= window).then_some(taken + bytes);
-            let before =
-                self.device.in_flight[direction as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
-            let is_write = demand.is_divisible && demand.class != IoClass::Freeing;
-            let is_window_sample = is_write && before + bytes >= window / 2 && !self.is_window_fixed;
-            grant = Some(IoGrant { bytes, direction, sample_start: is_window_sample.then_some(now) });
+            grant = Some(self.try_grant(now, demand)?);
         }
-        let next = self.deadline(now, class);
-        let queue = &mut self.queues[direction as usize][class];
-        queue.steps.pop_front();
-        queue.deadline = next;
+        self.queues[direction as usize][class].steps.pop_front();
+        if let Some(&(_, next)) = self.queues[direction as usize][class].steps.front() {
+            self.queues[direction as usize][class].deadline = self.deadline(now, next);
+        }
         self.queued -= 1;
         self.publish_deadline(direction);
-        if self.device.in_flight[direction as usize].load(Relaxed) < self.window_bytes() {
-            self.wake_next(now, direction);
-        }
+        let has_room = self.device.in_flight[direction as usize].load(Relaxed) < self.window_bytes();
+        // An urgent write, whose deadline is zero, needs no room.
+        let next = self.next_of_others(now, direction).filter(|&(deadline, _)| has_room || deadline == 0);
+        self.to_wake.extend(next.map(|(_, shard)| shard));
         Some((slot, grant))
+    }
+
+    fn try_grant(&self, now: Instant, demand: IoDemand) -> Option<IoGrant> {
+        let IoDemand { direction, class, bytes, is_divisible } = demand;
+        let (window, is_urgent) = (self.window_bytes(), class == IoClass::Urgent);
+        let is_write = is_divisible && class != IoClass::Freeing;
+        let is_probe = is_write && self.device.window.wants_probe(now);
+        // A shard's own small appends cannot pass between the slices of its write.
+        let is_slice = is_probe || (is_divisible && (!is_urgent || self.is_another_urgent(now)));
+        let bytes = if is_slice { bytes.min(if is_probe { PROBE_BYTES } else { window }) } else { bytes };
+        let fits = |taken: usize| taken == 0 || (!is_probe && (is_urgent || taken + bytes <= window));
+        let add = |taken: usize| fits(taken).then_some(taken + bytes);
+        let before = self.device.in_flight[direction as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
+        let sample =
+            if is_probe { IoSample::IdleLatency } else { IoSample::Window { load_bytes: before + bytes } };
+        Some(IoGrant { bytes, is_slice, direction, began: now, sample: is_write.then_some(sample) })
     }
 
     /// Publishes the earliest deadline in `direction`, and returns it with its class.
@@ -286,21 +292,27 @@ impl DiskScheduler {
         deadlines.filter(|(deadline, _)| *deadline != u64::MAX).min()
     }
 
-    fn wake_next(&mut self, now: Instant, direction: IoDirection) {
-        let next = self.next_of_others(now, direction);
+    /// Ends a step. `is_flushed` says whether it has ended with a flush.
+    pub fn release(&mut self, now: Instant, grant: &IoGrant, is_flushed: bool) {
+        let (window, took) = (&self.device.window, now - grant.began);
+        match grant.sample {
+            Some(IoSample::IdleLatency) if is_flushed => window.on_probe(now, took),
+            Some(IoSample::Window { load_bytes }) if is_flushed => {
+                window.on_flushed(grant.bytes, load_bytes, took)
+            }
+            Some(_) if !grant.is_slice => self.unflushed.get_or_insert((grant.began, 0)).1 += grant.bytes,
+            _ => {}
+        }
+        self.device.in_flight[grant.direction as usize].fetch_sub(grant.bytes, Relaxed);
+        let next = self.next_of_others(now, grant.direction);
         self.to_wake.extend(next.map(|(_, shard)| shard));
     }
 
-    pub fn release(&mut self, now: Instant, grant: &IoGrant) {
-        self.device.in_flight[grant.direction as usize].fetch_sub(grant.bytes, Relaxed);
-        if let Some(began) = grant.sample_start {
-            let (window, is_slow) =
-                (self.window_bytes(), nanos(now - began) > self.device.target.load(Relaxed));
-            let next = if is_slow { window - window / 16 } else { window + window / 16 };
-            let next = next.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX) / SECTOR * SECTOR;
-            self.device.window_bytes.store(next, Relaxed);
+    /// Notes the end of a flush of the journal that belongs to no single write.
+    pub fn on_journal_flushed(&mut self, now: Instant) {
+        if let Some((began, bytes)) = self.unflushed.take() {
+            self.device.window.on_flushed(bytes, bytes, now - began);
         }
-        self.wake_next(now, grant.direction);
     }
 
     /// Returns when to call [`Self::pop`] again at the latest.
@@ -322,12 +334,15 @@ impl DiskScheduler {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::disk::DISK_WINDOW_BYTES;
 
     const MIB: usize = 1 << 20;
     const START: Instant = Instant::from_nanos(1_000_000_000);
 
+    /// Returns shards whose next probe is due a second after `START`.
     fn shards(count: usize) -> Vec<DiskScheduler> {
         let device = Arc::new(SharedDevice::new(count));
+        device.window.on_probe(START, Duration::ZERO);
         (0..count).map(|shard| DiskScheduler::new(Arc::clone(&device), shard)).collect()
     }
 
@@ -348,7 +363,7 @@ mod tests {
             assert!(granted.len() <= 1, "one window is in flight");
             let Some((at, grant)) = granted.first() else { continue };
             now = now + took(grant.bytes);
-            shards[*at].release(now, grant);
+            shards[*at].release(now, grant, true);
             shards[*at].push(now, 0, write(classes[*at]));
             steps[*at] += 1;
         }
@@ -375,20 +390,154 @@ mod tests {
         assert!(steps[2].abs_diff(steps[3]) < steps[2] / 4, "{steps:?}");
     }
 
+    /// A disk that transfers one write at a time, while the latencies of its writes overlap.
+    #[derive(Clone, Copy)]
+    struct Disk {
+        latency_us: u64,
+        bytes_per_us: u64,
+        /// The time for which the disk saves up unused bandwidth, as a token bucket does.
+        burst_us: u64,
+        /// The least time between two flushed writes, by a cap on their number.
+        write_us: u64,
+    }
+
+    const FAST: Disk = Disk { latency_us: 100, bytes_per_us: 1000, burst_us: 0, write_us: 0 };
+    const CAPPED: Disk = Disk { latency_us: 100, bytes_per_us: 125, burst_us: 50_000, write_us: 1000 };
+
+    /// Shards that always have a large write.
+    struct Load {
+        shards: Vec<DiskScheduler>,
+        class: IoClass,
+        now: Instant,
+    }
+
+    impl Load {
+        fn new(count: usize, class: IoClass) -> Self {
+            let mut shards = shards(count);
+            for shard in &mut shards {
+                shard.set_urgent_until(START + Duration::from_secs(3600));
+                shard.push(START, 0, write(class));
+            }
+            Self { shards, class, now: START }
+        }
+
+        /// Returns the percentage of the disk's bandwidth that was used, and the window at the end.
+        fn run(&mut self, disk: Disk, ms: u64) -> (u64, usize) {
+            let (began, mut in_flight) = (self.now, VecDeque::new());
+            let (mut free_us, mut bytes) = (began.as_nanos() / 1000, 0);
+            loop {
+                let now_us = self.now.as_nanos() / 1000;
+                for at in (0..2 * self.shards.len()).filter(|_| self.now - began < Duration::from_millis(ms))
+                {
+                    let at = at % self.shards.len();
+                    let Some((_, Some(grant))) = self.shards[at].pop(self.now) else { continue };
+                    let cost_us = (grant.bytes as u64 / disk.bytes_per_us).max(disk.write_us);
+                    free_us = free_us.max(now_us - disk.burst_us) + cost_us;
+                    in_flight.push_back((free_us.max(now_us) + disk.latency_us, at, grant));
+                }
+                let Some((end_us, at, grant)) = in_flight.pop_front() else { break };
+                (self.now, bytes) = (Instant::from_nanos(end_us * 1000), bytes + grant.bytes as u64);
+                self.shards[at].release(self.now, &grant, true);
+                self.shards[at].push(self.now, 0, write(self.class));
+            }
+            let possible = disk.bytes_per_us * (self.now - began).as_micros() as u64;
+            (100 * bytes / possible, self.shards[0].window_bytes())
+        }
+
+        #[track_caller]
+        fn settles_at(&mut self, disk: Disk, expected: usize) {
+            let (_, window) = self.run(disk, 4000);
+            assert!(window.abs_diff(expected) < expected / 8, "{window} for {expected}");
+            assert_eq!(self.shards[0].are_flushes_slow(), disk.latency_us > 1000);
+        }
+    }
+
     #[test]
     fn the_window_settles_at_what_the_disk_does_in_the_target_time() {
-        // A fast disk, one that is fast but far away, and a slow one.
         for (latency_us, bytes_per_us, expected) in
-            [(50, 3000, 2_850_000), (1000, 1000, 2_000_000), (100, 200, 180_000)]
+            [(50, 3000, 2_850_000), (100, 200, 180_000), (500, 1000, 500_000)]
         {
-            let mut shards = shards(1);
-            (0..200).for_each(|_| shards[0].on_small_write(Duration::from_micros(latency_us)));
-            run(&mut shards, &[IoClass::Maintenance], |bytes| {
-                Duration::from_micros(latency_us + bytes as u64 / bytes_per_us)
-            });
-            let window = shards[0].window_bytes();
-            assert!(window.abs_diff(expected) < expected / 8, "{window} for {expected}");
+            Load::new(1, IoClass::Maintenance)
+                .settles_at(Disk { latency_us, bytes_per_us, ..FAST }, expected);
         }
+    }
+
+    #[test]
+    fn a_high_idle_latency_is_not_taken_for_a_crowded_disk() {
+        for (latency_us, expected) in [(2000, 2_050_000), (10_000, 14_000_000)] {
+            for count in [1, 16] {
+                Load::new(count, IoClass::Bulk)
+                    .settles_at(Disk { latency_us, bytes_per_us: 500, ..FAST }, expected);
+            }
+        }
+    }
+
+    #[test]
+    fn bulk_gets_what_a_token_bucket_gives_and_the_window_stays_bounded() {
+        for latency_us in [100, 900, 2000, 10_000] {
+            for (count, class) in [(1, IoClass::Bulk), (16, IoClass::Bulk), (3, IoClass::Urgent)] {
+                let (mut load, disk) = (Load::new(count, class), Disk { latency_us, ..CAPPED });
+                load.run(disk, 3000);
+                let (percent, window) = load.run(disk, 5000);
+                let window_us = window as u64 / disk.bytes_per_us;
+                assert!(
+                    percent >= 90 && window_us < 6 * latency_us.max(1000),
+                    "{latency_us} us, {count}: {percent} %, {window}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn the_window_follows_a_disk_that_is_crowded_or_changes() {
+        let mut load = Load::new(4, IoClass::Bulk);
+        load.settles_at(FAST, 900_000);
+        // Another program takes nine tenths of the bandwidth.
+        load.settles_at(Disk { bytes_per_us: 100, ..FAST }, 128 << 10);
+        load.settles_at(Disk { latency_us: 5000, ..FAST }, 13_000_000);
+        load.settles_at(FAST, 900_000);
+    }
+
+    #[test]
+    fn a_stall_during_a_probe_leaves_the_target() {
+        let mut load = Load::new(1, IoClass::Bulk);
+        load.run(FAST, 1000);
+        assert!(load.shards[0].device.window.wants_probe(load.now));
+        load.run(Disk { latency_us: 500_000, ..FAST }, 1);
+        assert_eq!(load.shards[0].device.window.target(), TARGET_MIN);
+    }
+
+    #[test]
+    fn an_urgent_write_waits_only_for_a_probe() {
+        let (mut shard, later) = (shards(1).remove(0), START + Duration::from_secs(1));
+        shard.set_urgent_until(later + Duration::from_secs(1));
+        (0..4).for_each(|slot| shard.push(START, slot, write(IoClass::Urgent)));
+        for grant in [(); 2].map(|()| shard.pop(START).unwrap().1.unwrap()) {
+            assert!(!grant.is_slice && shard.pop(later).is_none());
+            shard.release(later, &grant, true);
+        }
+        let probe = shard.pop(later).unwrap().1.unwrap();
+        assert!(probe.is_slice && probe.bytes == PROBE_BYTES && shard.pop(later).is_none());
+        shard.release(later, &probe, true);
+        assert_eq!(shard.pop(later).unwrap().1.unwrap().bytes, 64 * MIB);
+    }
+
+    #[test]
+    fn an_urgent_write_is_timed_until_the_journal_is_flushed() {
+        for (flush_us, grows) in [(100, true), (5000, false)] {
+            let mut shard = shards(1).remove(0);
+            shard.set_urgent_until(START + Duration::from_secs(1));
+            shard.push(START, 0, IoDemand { bytes: DISK_WINDOW_BYTES, ..write(IoClass::Urgent) });
+            let grant = shard.pop(START).unwrap().1.unwrap();
+            shard.release(START, &grant, false);
+            assert_eq!(shard.window_bytes(), DISK_WINDOW_BYTES);
+            shard.on_journal_flushed(START + Duration::from_micros(flush_us));
+            assert_eq!(shard.window_bytes() > DISK_WINDOW_BYTES, grows);
+        }
+    }
+
+    #[test]
+    fn a_configured_window_stays() {
         let mut shards = shards(1);
         shards[0].fix_window(MIB);
         run(&mut shards, &[IoClass::Maintenance], |_| Duration::from_millis(50));
@@ -400,12 +549,13 @@ mod tests {
         let [mut first, mut second] = shards(2).try_into().unwrap();
         first.set_urgent_until(START + Duration::from_secs(1));
         assert!(second.is_another_urgent(START) && !first.is_another_urgent(START));
-        let grant = first.take(IoDirection::Writes, MIB);
+        first.push(START, 6, write(IoClass::Urgent));
+        let grant = first.pop(START).unwrap().1.unwrap();
         second.push(START, 7, write(IoClass::Bulk));
         assert!(second.pop(START).is_none());
         second.push(START, 8, IoDemand { direction: IoDirection::Reads, ..write(IoClass::ConsumerRead) });
         assert_eq!(second.pop(START).unwrap().0, 8, "reads do not wait for writes");
-        first.release(START, &grant);
+        first.release(START, &grant, true);
         assert_eq!(first.to_wake, [1]);
         first.push(START, 9, write(IoClass::Maintenance));
         assert!(first.pop(START).is_none());
