@@ -25,16 +25,16 @@ mod producer;
 mod protocol;
 mod queue;
 mod record;
-mod remote;
+#[doc(hidden)]
+pub mod remote;
 mod remote_changes;
 mod remote_metadata;
 mod resident;
 #[doc(hidden)]
 pub mod rights;
-mod routes;
-pub mod service;
 #[doc(hidden)]
-pub mod simulated;
+pub mod routes;
+pub mod service;
 #[doc(hidden)]
 pub mod stop;
 mod store;

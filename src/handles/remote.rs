@@ -187,7 +187,7 @@ fn about_service(error: Error, name: &str) -> Error {
     if error.kind() == ErrorKind::Unknown { Error::no_service(name) } else { error }
 }
 
-pub(super) fn close(env: &Arc<HandleEnv>) -> Pending<()> {
+pub fn close(env: &Arc<HandleEnv>) -> Pending<()> {
     let (remote, outcome) = (env.remote.as_ref().expect("it has no node"), SharedOutcome::default());
     if remote.closed.set(outcome.clone()).is_ok() {
         let (own, finished, end) = (Arc::clone(env), env.stop.finish(&env.world), Arc::clone(&remote.end));
@@ -202,7 +202,7 @@ pub(super) fn close(env: &Arc<HandleEnv>) -> Pending<()> {
 }
 
 /// Starts the tasks of a process without a node. They end with its last handle.
-pub(super) fn start(world: Arc<dyn World>, addresses: Vec<String>) -> Arc<HandleEnv> {
+pub fn start(world: Arc<dyn World>, addresses: Vec<String>) -> Arc<HandleEnv> {
     let (remote, images) = remote_metadata::start(&world, addresses);
     Arc::new(HandleEnv {
         // No broker's id is that large.

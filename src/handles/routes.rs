@@ -17,7 +17,7 @@ use crate::handle::{Error, Result};
 use crate::metadata::image::{Image, Topic};
 
 /// Routes a handle's operations to the partition leaders of one topic. Each one that is taken is answered exactly once.
-pub(super) struct LeaderRoutes {
+pub struct LeaderRoutes {
     topic: Arc<str>,
     /// The topic's id. A recreated topic of the same name has another id, and its offsets are unrelated.
     pub id: TopicId,

@@ -432,7 +432,8 @@ impl Consumer {
     }
 
     /// Returns the partition that the last error was about and where its reading goes on, if it was `Truncated`.
-    pub(super) fn rewound(&self) -> Option<(u32, u64)> {
+    #[doc(hidden)]
+    pub fn rewound(&self) -> Option<(u32, u64)> {
         self.rewound
     }
 

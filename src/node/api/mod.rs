@@ -46,7 +46,7 @@ pub use highwater_handles::{
     Full, Group, GroupBuilder, GroupEvent, Job, KeyFilter, Next, NextChange, NextEvent, OnCores, Partition,
     Placed, Producer, ProducerBuilder, Protocol, ProtocolLimits, Queue, QueueBuilder, Read, ReadId, Record,
     Records, Remote, RemoteBuilder, Resident, Session, SessionHandle, SharedRecord, Start, Store,
-    Subscription, Topic, Transaction, Upcoming, fetched, service, simulated, world,
+    Subscription, Topic, Transaction, Upcoming, fetched, service, world,
 };
 pub use highwater_shards::batch::Compression;
 

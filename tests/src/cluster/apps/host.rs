@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater::api::simulated::{Handles, HostLink};
 use highwater::metadata::image::Image;
 use highwater::metadata::request::{Reply, Request};
+use highwater_handles::routes::LeaderRoutes;
 use highwater_host::snapshots::{SnapshotJob, SnapshotLink, SnapshotLog, SnapshotWork};
 use highwater_host::{HostDriver, HostMail, QueuesGuest, ServicesGuest, ShardHost};
 use highwater_services::replica::SnapshotJobResult;
@@ -21,6 +21,7 @@ use highwater_shards::reactor::outside::Answers;
 use highwater_shards::shard::BoxedHost;
 use highwater_shards::time::Instant;
 
+use super::handles::Handles;
 use super::handles::{self, Local};
 use super::{Workloads, services};
 use crate::clocks;
@@ -195,7 +196,7 @@ impl Answers for LinkAnswers {
     fn on_end(&self) {}
 }
 
-struct SimDriver(Rc<HostNode>, ShardId, BTreeMap<TopicId, HostLink>);
+struct SimDriver(Rc<HostNode>, ShardId, BTreeMap<TopicId, LeaderRoutes>);
 
 impl HostDriver for SimDriver {
     fn is_ready(&self) -> bool {

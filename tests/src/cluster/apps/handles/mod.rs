@@ -7,6 +7,7 @@ mod drills;
 mod local;
 mod logs;
 mod network;
+mod opener;
 mod pipeline;
 mod process;
 mod program;
@@ -24,6 +25,7 @@ use highwater::metadata::quotas::{EntityType, Quota, QuotaChange, Rate};
 use highwater::metadata::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 
 pub use self::local::Local;
+pub use self::opener::Handles;
 use self::pipeline::Pipeline;
 pub use self::program::Program;
 use self::programs::Programs;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use highwater::api::simulated::Handles;
 use highwater::api::world::{LocalShards, Peer, TimerJob, Wire, World};
 use highwater::error::Failure;
 use highwater::metadata::image::Image;
@@ -21,6 +20,7 @@ use highwater_shards::reactor::outside::Answers;
 use highwater_shards::time::Instant;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::Handles;
 use super::MEMORY;
 use super::local::Local;
 use super::network::{Connection, Network, SimSocket, unreachable};

@@ -11,12 +11,12 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use highwater::api::simulated::Handles;
 use highwater::{Error, ErrorKind, Result};
 use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
 use tokio::sync::oneshot;
 
+use super::Handles;
 use super::process::Process;
 use super::{BEHAVIOUR, END, MEMORY};
 use crate::cluster::apps::env::{MS, TaskEnv};

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use highwater::api::simulated::Handles;
 use highwater::metadata::image::Image;
 use highwater_shards::ids::ConnId;
 use highwater_shards::mail::{Answer, Token};
 
+use super::Handles;
 use super::MEMORY;
 use super::network::Network;
 use super::process::{NodeEvent, Process, Resources};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, join3};
-use highwater::api::{Compression, Consumer, Deliveries, Placed, Producer, Records, Start, simulated};
+use highwater::api::{Compression, Consumer, Deliveries, Placed, Producer, Records, Start};
 use highwater::metadata::command::{Command, SetTopicConfig};
 use highwater::{ErrorKind, Outcome, Reason, Result};
 use highwater_shards::ids::{PartitionId, TopicId};
@@ -521,8 +521,7 @@ impl Stream {
             };
             match (error.kind(), self.kind) {
                 (ErrorKind::Truncated, StreamKind::Lossy) => {
-                    let (partition, offset) =
-                        simulated::rewound(&consumer).expect("it says where it goes on");
+                    let (partition, offset) = consumer.rewound().expect("it says where it goes on");
                     self.on_rewound(own[partition as usize], offset);
                 }
                 // The end at which it began is gone.

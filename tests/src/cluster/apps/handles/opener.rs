@@ -1,22 +1,20 @@
-//! Opens the handles in a [`World`] that is not this process, such as the simulator's. Nothing here is supported API.
+//! Opens the handles in the simulator's [`World`].
 
 use std::sync::Arc;
 
+use highwater::metadata::image::{Image, Topic};
+use highwater::metadata::request::{Reply, Request};
+use highwater::metadata::topic_config::TopicDefaults;
+use highwater::{Pending, Result};
+use highwater_handles::handle_env::{HandleEnv, asking};
+use highwater_handles::rights::HandleRights;
+use highwater_handles::routes::LeaderRoutes;
+use highwater_handles::service::{Service, ServiceHandle};
+use highwater_handles::world::World;
+use highwater_handles::{ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote};
 use highwater_shards::ids::NodeId;
-use highwater_shards::mail::{Op, Token};
 use highwater_shards::reactor::outside::Answers;
 use tokio::sync::{mpsc, oneshot, watch};
-
-use super::handle_env::{HandleEnv, asking};
-use super::rights::HandleRights;
-use super::routes::LeaderRoutes;
-use super::service::{Service, ServiceHandle};
-use super::world::World;
-use super::{ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote};
-use crate::handle::{Pending, Result};
-use crate::metadata::image::{Image, Topic};
-use crate::metadata::request::{Reply, Request};
-use crate::metadata::topic_config::TopicDefaults;
 
 /// Opens handles as an `Engine` or a `Remote` does.
 #[derive(Clone, Debug)]
@@ -92,30 +90,7 @@ impl Handles {
     }
 
     /// Returns the way that a shard's host takes to the replicas of a topic.
-    pub fn link(&self, topic: &Topic, answers: Arc<dyn Answers>) -> HostLink {
-        HostLink(LeaderRoutes::new(topic, &self.0, answers))
-    }
-}
-
-/// Returns the partition of a consumer's last error and where its reading goes on, if that was `Truncated`.
-pub fn rewound(consumer: &super::Consumer) -> Option<(u32, u64)> {
-    consumer.rewound()
-}
-
-/// The way to the replicas of one topic.
-pub struct HostLink(LeaderRoutes);
-
-impl HostLink {
-    /// Sends an operation to the replica on `node`. Returns whether an answer will come.
-    pub fn submit_to(
-        &self,
-        topic: &Topic,
-        image: &Image,
-        node: NodeId,
-        index: u32,
-        token: Token,
-        op: Op,
-    ) -> bool {
-        self.0.submit_to(topic, image, node, index, token, op)
+    pub fn link(&self, topic: &Topic, answers: Arc<dyn Answers>) -> LeaderRoutes {
+        LeaderRoutes::new(topic, &self.0, answers)
     }
 }
