@@ -10,7 +10,6 @@ pub(crate) type QueuePartitionStatus = ((String, String, u32), QueueStatus);
 const PROBLEMS_MAX: usize = 5;
 
 #[derive(Default, Serialize)]
-#[doc(hidden)]
 pub struct QueueSummary {
     pub lag: u64,
     pub waiting: u64,

@@ -11,7 +11,6 @@ pub(crate) type ReplicaStatuses =
     (Option<NodeId>, BTreeMap<NodeId, Option<(ServiceReplicaStatus, ServiceDetails)>>);
 
 #[derive(Serialize)]
-#[doc(hidden)]
 pub struct ServiceSummary {
     pub name: String,
     pub partitions: usize,
@@ -28,7 +27,6 @@ pub struct ServiceSummary {
 }
 
 #[derive(Serialize)]
-#[doc(hidden)]
 pub struct ServiceReplicaRow {
     pub partition: u32,
     pub node: NodeId,

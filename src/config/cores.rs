@@ -12,7 +12,6 @@ use crate::metadata::collect::Collect as _;
 
 /// Parses a list of cores in the kernel's format, such as `0-3,6`, and keeps its order. Empty text gives an empty
 /// list. Returns `None` if the text is malformed or lists more than 8192 cores.
-#[doc(hidden)]
 pub fn parse_cores(text: &str) -> Option<Vec<CoreId>> {
     let number = |text: &str| -> Option<u16> {
         let text = text.trim();
@@ -38,7 +37,6 @@ pub fn parse_cores(text: &str) -> Option<Vec<CoreId>> {
 
 /// Formats cores in the kernel's list format, such as `0-3,6`. If `cores` is sorted, [`parse_cores`] parses the
 /// result back into the same list.
-#[doc(hidden)]
 pub fn show_cores<'a>(cores: impl IntoIterator<Item = &'a CoreId>) -> String {
     let mut runs: Vec<(u16, u16)> = Vec::new();
     for core in cores {

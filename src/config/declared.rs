@@ -67,7 +67,6 @@ pub fn key_of(name: &str) -> &str {
 }
 
 /// Returns whose value of a key counts.
-#[doc(hidden)]
 pub fn authority_of(key: &str) -> Authority {
     if AGREED.iter().any(|(_, own)| *own == key) {
         Authority::Members

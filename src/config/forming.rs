@@ -178,7 +178,6 @@ pub(super) fn port_conflict(keys: &'static [&str; 2], a: SocketAddr, b: SocketAd
 
 /// Whether this address can be advertised to other hosts. A wildcard address cannot. Neither can a link-local IPv6
 /// address: it needs an interface name, which differs between hosts.
-#[cfg_attr(not(internals), doc(hidden))]
 pub fn can_be_told(ip: IpAddr) -> bool {
     !ip.is_unspecified() && !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }

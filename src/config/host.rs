@@ -116,7 +116,6 @@ pub(super) fn host_name() -> Option<String> {
 }
 
 /// Returns the host's total memory in bytes, or the container's limit if that is lower.
-#[cfg_attr(not(internals), doc(hidden))]
 pub fn memory_limit() -> Option<u64> {
     let total = text("/proc/meminfo").and_then(|info| total_in(&info));
     groups("memory").iter().flat_map(|group| limits_in(group)).chain(total).min()

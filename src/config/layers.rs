@@ -17,24 +17,19 @@ use super::{Config, LogFormat, Profile};
 /// Prefix of the environment variables that set keys. It is an error if a variable has this prefix but matches no
 /// key. The exceptions are [`ENV_CONFIG`], CLI variables such as `HIGHWATER_BOOTSTRAP`, and the variables that
 /// Kubernetes sets for a Service.
-#[cfg_attr(not(internals), doc(hidden))]
 pub const ENV_PREFIX: &str = "HIGHWATER_";
 /// Name of the environment variable that holds the configuration file's path. `--config` overrides the variable.
-#[cfg_attr(not(internals), doc(hidden))]
 pub const ENV_CONFIG: &str = "HIGHWATER_CONFIG";
 /// Name of the environment variable that sets `log.level`, as in other
 /// Rust programs. `HIGHWATER_LOG_LEVEL` takes precedence over it.
 pub const ENV_RUST_LOG: &str = "RUST_LOG";
 /// The names of the CLI flags for connecting to a cluster. Each flag has a matching environment variable, which
 /// the CLI reads and a node ignores. The CLI's context file can also store a default for each flag.
-#[doc(hidden)]
 pub const CONTEXT_KEYS: [&str; 9] =
     ["bootstrap", "admin", "tls", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "mechanism"];
 /// Name of the environment variable that selects the CLI's context file.
-#[doc(hidden)]
 pub const ENV_CONTEXT: &str = "HIGHWATER_CONTEXT";
 /// Name of the environment variable that holds the CLI's login password.
-#[doc(hidden)]
 pub const ENV_PASSWORD: &str = "HIGHWATER_PASSWORD";
 pub const PROBLEMS_MAX: usize = 50;
 
@@ -157,7 +152,6 @@ impl LoadedConfig {
 }
 
 /// Builds a configuration from its sources, or returns all problems that it finds in them.
-#[cfg_attr(not(internals), doc(hidden))]
 pub fn load(sources: &Sources) -> Result<LoadedConfig, Problems> {
     load_on(super::host::host_name(), sources)
 }
@@ -176,7 +170,6 @@ pub fn load_on(host: Option<String>, sources: &Sources) -> Result<LoadedConfig, 
 
 /// Like [`load`], with two more layers between the profile and the file: the `defaults` of the image, and over them
 /// the keys that were `translated` from Kafka's settings, as `(path, value, origin)`.
-#[doc(hidden)]
 pub fn load_over(
     defaults: &[Setting],
     translated: &[(&'static str, &str, &Origin)],
@@ -193,7 +186,6 @@ pub fn load_over(
 }
 
 /// Returns the keys that the file and the variables set, each with its value if that is a text, and its origin.
-#[doc(hidden)]
 pub fn own_keys(sources: &Sources) -> BTreeMap<&'static str, (String, Origin)> {
     let reader = LayerReader::of(None, &Sources { flags: Vec::new(), ..sources.clone() });
     let entry = |KeyAssignment { key, raw, origin }| {
@@ -203,7 +195,6 @@ pub fn own_keys(sources: &Sources) -> BTreeMap<&'static str, (String, Origin)> {
 }
 
 /// Validates a configuration built in code, by the same rules as a configuration file, and applies its profile.
-#[cfg_attr(not(internals), doc(hidden))]
 pub fn check(config: &Config) -> Result<LoadedConfig, Problems> {
     let mut origins = vec![Origin::Program; KEYS.len()];
     let config = &with_profile(config.clone(), &mut origins);
@@ -275,7 +266,6 @@ fn with_profile(mut config: Config, origins: &mut [Origin]) -> Config {
 }
 
 /// Returns the format for log lines and errors, even if the rest of the configuration is invalid.
-#[cfg_attr(not(internals), doc(hidden))]
 pub fn log_format(sources: &Sources) -> LogFormat {
     LayerReader::of(None, sources).with_only("log.format").log.format
 }
@@ -307,7 +297,6 @@ pub fn is_kubernetes_service_var(name: &str, value: &str) -> bool {
 /// Expands the shorthand `--cores TEXT` or `cores: TEXT` into `(key, value)` pairs. `text` is either `auto` or a
 /// list of cores. For example, `0-2` puts the control thread on core 0 and shards on cores 1 and 2. Returns `None`
 /// for any other text.
-#[cfg_attr(not(internals), doc(hidden))]
 pub fn cores_settings(text: &str) -> Option<[(&'static str, String); 3]> {
     let text = text.trim();
     let auto = || "auto".to_owned();
@@ -341,7 +330,6 @@ fn is_key(path: &str) -> bool {
 }
 
 /// Returns the environment variable that sets a key, such as `HIGHWATER_CLUSTER_NODE_ID` for `cluster.node_id`.
-#[doc(hidden)]
 pub fn env_name(path: &str) -> String {
     format!("{ENV_PREFIX}{}", path.replace('.', "_").to_uppercase())
 }

@@ -99,7 +99,6 @@ use crate::metadata::image::FeatureLevel;
 use crate::metadata::placement::Placement;
 
 // The names that released versions have for these types.
-#[doc(hidden)]
 pub use self::{HostCpus as Host, LoadedConfig as Loaded};
 
 /// The complete configuration of a node, structured like its YAML file.
@@ -225,7 +224,6 @@ impl Cluster {
 
 /// Highest node id. With `routing: core`, each shard is advertised with the broker id `node_id * 1024 + shard`.
 /// The limit ensures that this broker id fits in an `i32`.
-#[cfg_attr(not(internals), doc(hidden))]
 pub const NODE_ID_MAX: u32 = (i32::MAX as u32 >> 10) - 1;
 
 /// Whether a node runs alone or with other nodes.
@@ -830,13 +828,11 @@ impl Config {
 
 /// Minimum number of journal files per shard. One file is being written, one is ready to be written next, and two
 /// hold the data that is being checkpointed.
-#[cfg_attr(not(internals), doc(hidden))]
 pub const JOURNAL_FILES_MIN: u64 = 4;
 /// Bytes allowed for the parts of a Produce request other than its record batch. This is a generous estimate.
 pub const REQUEST_OVERHEAD_BYTES: u64 = 64 << 10;
 /// Maximum number of shards per node. If each shard appears as its own Kafka broker (`routing: core`), each node
 /// reserves this many broker ids.
-#[cfg_attr(not(internals), doc(hidden))]
 pub const SHARDS_MAX: u32 = 1024;
 
 fn overlap_ip(a: IpAddr, b: IpAddr) -> bool {

@@ -4,7 +4,6 @@ const HIDDEN: &str = "(hidden)";
 
 /// Returns `text` without the user, the password and the query of a URL in it. A password may hold any character, so
 /// in doubt more is hidden.
-#[doc(hidden)]
 pub fn redact(text: &str) -> String {
     let Some(start) = text.find("://").map(|at| at + 3) else {
         let login = text.rsplit_once('@').and_then(|(login, host)| Some((login.split_once(':')?.0, host)));

@@ -16,7 +16,6 @@ use super::layers::{LoadedConfig, env_name};
 const COMMENT_COLUMN: usize = 44;
 
 /// Renders every key with its value, and a comment that says where the value came from.
-#[cfg_attr(not(internals), doc(hidden))]
 pub fn render_effective(loaded: &LoadedConfig) -> String {
     let mut out = String::new();
     let mut section = "";
@@ -35,7 +34,6 @@ pub fn render_effective(loaded: &LoadedConfig) -> String {
 }
 
 /// Renders the reference file, which has every key with its documentation and its default.
-#[cfg_attr(not(internals), doc(hidden))]
 pub fn render_reference() -> String {
     let defaults = Config::default();
     let mut out = format!(

@@ -12,10 +12,8 @@ use zeroize::{Zeroize as _, Zeroizing};
 use super::decode;
 
 /// Minimum length of the secret in bytes. A shorter secret could be brute-forced offline from one recorded handshake.
-#[cfg_attr(not(internals), doc(hidden))]
 pub const SECRET_BYTES_MIN: usize = 16;
 /// Maximum length of the secret in bytes.
-#[cfg_attr(not(internals), doc(hidden))]
 pub const SECRET_BYTES_MAX: usize = 1024;
 
 /// The secret that the nodes of a cluster share: [`SECRET_BYTES_MIN`] to [`SECRET_BYTES_MAX`] bytes.
@@ -55,7 +53,6 @@ impl Secret {
 ///
 /// # Errors
 /// Fails if the file cannot be read, or does not hold exactly one line of text. The error omits the content.
-#[cfg_attr(not(internals), doc(hidden))]
 pub fn read_password(path: &Path) -> Result<Zeroizing<String>, String> {
     // In UTF-16 the longest password takes twice its length.
     let text = decode(&read_start(path, 2 * (SECRET_BYTES_MAX + 4))?).map(Zeroizing::new);
@@ -76,7 +73,6 @@ pub fn read_text(path: &Path, limit: usize) -> Result<Zeroizing<String>, String>
 
 /// Describes what an editor or a shell has probably added to a secret or a password. It cannot be taken away, because
 /// other nodes and stored credentials have it too.
-#[doc(hidden)]
 pub fn stray_characters(secret: &[u8]) -> Option<&'static str> {
     match (secret, str::from_utf8(secret)) {
         ([0xef, 0xbb, 0xbf, ..], _) => Some("begins with a byte-order mark"),

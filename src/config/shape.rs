@@ -214,7 +214,6 @@ impl ValueShape for SizeShape {
 }
 
 /// Reads a size in a command's flag as one in the configuration.
-#[doc(hidden)]
 pub fn parse_size(text: &str) -> Result<u64, &'static str> {
     read_scaled(text, &SIZE_UNITS, 1).ok_or("expected a size such as 64MiB")
 }

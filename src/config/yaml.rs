@@ -9,7 +9,6 @@
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
 /// Maximum length of a configuration text in bytes.
-#[cfg_attr(not(internals), doc(hidden))]
 pub const FILE_BYTES_MAX: usize = 256 * 1024;
 /// Maximum nesting depth of sections and lists. A valid configuration needs at most four levels.
 pub const DEPTH_MAX: usize = 8;

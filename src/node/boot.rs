@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+#[cfg(feature = "metrics")]
+use highwater_admin::LocalQueryHandler;
 use highwater_shards::reactor::boot::Executors;
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::handover::ToDriver;
@@ -353,37 +355,24 @@ fn boot_on_this_thread(
         data_dir,
     };
     #[cfg(feature = "metrics")]
-    let local = highwater_admin::LocalQueryHandler::new(
-        config,
-        io,
-        &plan.shards,
-        &gates,
-        &commands,
-        images.clone(),
-        space,
-    );
-    #[cfg(feature = "remote")]
-    let local = {
-        let start = |opened: crate::runtime::bucket::OpenedBucket| {
-            opened.start((config, plan, memory.bucket), &gates, &commands, images.clone())
-        };
-        local.with_bucket(
-            bucket.map(start).transpose().map_err(|error| NodeError::Resources(error.to_string()))?,
-        )
+    let start_admin = {
+        #[allow(unused_mut, reason = "only some features add to it")]
+        let mut local =
+            LocalQueryHandler::new(config, io, &plan.shards, &gates, &commands, images.clone(), space);
+        #[cfg(feature = "remote")]
+        if let Some(bucket) = bucket {
+            let started = bucket.start((config, plan, memory.bucket), &gates, &commands, images.clone());
+            local.bucket = Some(started.map_err(no_thread)?);
+        }
+        #[cfg(feature = "mirror")]
+        {
+            let settings = (config, plan, memory.mirror);
+            let started =
+                crate::runtime::mirror::MirrorHandle::start(settings, &gates, &commands, images.clone());
+            local.mirrors = started.map_err(no_thread)?;
+        }
+        highwater_admin::prepare(config, admin, local, commands.clone(), images.clone(), &core.certificates)
     };
-    #[cfg(feature = "mirror")]
-    let local = local.with_mirrors(
-        crate::runtime::mirror::MirrorHandle::start(
-            (config, plan, memory.mirror),
-            &gates,
-            &commands,
-            images.clone(),
-        )
-        .map_err(|error| NodeError::Resources(error.to_string()))?,
-    );
-    #[cfg(feature = "metrics")]
-    let start_admin =
-        highwater_admin::prepare(config, admin, local, commands.clone(), images.clone(), &core.certificates);
     #[cfg(not(feature = "metrics"))]
     let start_admin = Box::new(Ok);
     let pin = ControlAffinity { to: plan.control.map(|core| usize::from(core.0)), helpers };

@@ -22,7 +22,6 @@ const TOPICS_MAX: usize = 3;
 /// The kinds are in the order of their urgency.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[doc(hidden)]
 pub enum MismatchKind {
     /// A node leads partitions that it cannot serve.
     LeadsUnserved,
@@ -40,7 +39,6 @@ pub enum MismatchKind {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct Mismatch {
     pub kind: MismatchKind,
     /// The configuration key, if it is about one.

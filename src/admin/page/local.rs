@@ -66,9 +66,9 @@ pub struct LocalQueryHandler {
     /// A lock that is held while messages are read, so that only one batch at a time is decompressed.
     reading: Mutex<()>,
     #[cfg(feature = "remote")]
-    pub(crate) bucket: Option<BucketHandle>,
+    pub bucket: Option<BucketHandle>,
     #[cfg(feature = "mirror")]
-    pub(crate) mirrors: MirrorHandle,
+    pub mirrors: MirrorHandle,
 }
 
 impl LocalQueryHandler {
@@ -107,16 +107,6 @@ impl LocalQueryHandler {
             #[cfg(feature = "mirror")]
             mirrors: MirrorHandle::default(),
         }
-    }
-
-    #[cfg(feature = "remote")]
-    pub fn with_bucket(self, bucket: Option<BucketHandle>) -> Self {
-        Self { bucket, ..self }
-    }
-
-    #[cfg(feature = "mirror")]
-    pub fn with_mirrors(self, mirrors: MirrorHandle) -> Self {
-        Self { mirrors, ..self }
     }
 
     /// Returns `None` if the node neither has nor needs a bucket.

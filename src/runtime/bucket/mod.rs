@@ -35,9 +35,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::LocalSet;
 
 use self::background::BackgroundRestores;
-#[doc(hidden)]
 pub use self::background::RestoreProgress;
-#[doc(hidden)]
 pub use self::restore::{BucketRestoreReport, RestoreOptions};
 use self::store::BucketClient;
 use super::side_thread::{self, AnswerInbox};

@@ -62,7 +62,6 @@ pub struct BucketRestoreReport {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct TieredTopicSummary {
     pub name: String,
     pub partitions: usize,

@@ -192,7 +192,6 @@ fn now_s() -> i64 {
 }
 
 /// The certificates of all listeners.
-#[doc(hidden)]
 pub struct Certificates {
     sender: watch::Sender<Vec<ListenerCertificate>>,
     entries: watch::Receiver<Vec<ListenerCertificate>>,
