@@ -135,9 +135,11 @@ impl OnCores {
                 connections: Default::default(),
             }),
         });
-        let programs = BTreeMap::from_iter(
-            self.services.iter().map(|(name, (_, program))| (name.clone(), Arc::clone(program))),
-        );
+        let programs = self
+            .services
+            .iter()
+            .map(|(name, (_, program))| (name.clone(), Arc::clone(program)))
+            .collect_tree::<BTreeMap<_, _>>();
         let (node, shared) = (settings.node, Arc::clone(&hosts));
         let bytes_max = settings.queue_bytes_max;
         let make_host = move |shard| {

@@ -1,6 +1,6 @@
 //! Keeps the metadata of a process without a node up to date, for the topics that it uses.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use highwater_shards::ids::{LeaderEpoch, NodeId, TopicId};
 use highwater_shards::round_trip::RoundTrip;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::connection::{ConnectionOptions, PipelinedConnection};
@@ -53,7 +54,7 @@ pub(super) fn start(
         images,
         round_trip: measured,
         topics: BTreeSet::new(),
-        missing: BTreeMap::new(),
+        missing: LiteMap::new(),
         retired: VecDeque::new(),
         refreshed_at: Instant::ZERO,
         settings_at: Instant::ZERO,
@@ -80,7 +81,7 @@ struct MetadataRefresher {
     round_trip: watch::Sender<RoundTrip>,
     topics: BTreeSet<String>,
     /// Since when, and in how many responses in a row, a topic of the image has been unknown.
-    missing: BTreeMap<Arc<str>, (Instant, usize)>,
+    missing: LiteMap<Arc<str>, (Instant, usize)>,
     /// The earlier ids of topics, which a node that is behind still names.
     retired: VecDeque<TopicId>,
     refreshed_at: Instant,

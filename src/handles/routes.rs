@@ -3,12 +3,12 @@
 
 #![expect(clippy::disallowed_types, reason = "driver: several threads may open a way to the same node")]
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 use highwater_shards::mail::{Answer, Op, PartitionError, Token};
 use highwater_shards::reactor::outside::Answers;
+use litemap::LiteMap;
 
 use super::handle_env::HandleEnv;
 use super::link::Link;
@@ -24,7 +24,7 @@ pub struct LeaderRoutes {
     env: Arc<HandleEnv>,
     inbox: Arc<dyn Answers>,
     local_shards: Box<dyn LocalShards>,
-    links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+    links: Mutex<LiteMap<NodeId, Arc<Link>>>,
 }
 
 impl LeaderRoutes {

@@ -4,7 +4,7 @@
 //! The loop has one thread with a tokio `current_thread` runtime. The metadata log flushes on a thread of its own, so
 //! that disk I/O never blocks this loop.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use highwater_shards::reactor::mailbox::Full;
 use highwater_shards::shard::WALL_CLOCK_EVERY;
 use highwater_shards::stats::ShardStats;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -145,7 +146,7 @@ struct ControlLoop {
     /// Queued messages for the group coordinator, in order. All other messages from shards take priority.
     coordinator_queue: VecDeque<Input>,
     waiting: VecDeque<(LocalId, oneshot::Sender<Reply>)>,
-    move_replies: BTreeMap<LocalId, oneshot::Sender<Result<(), String>>>,
+    move_replies: LiteMap<LocalId, oneshot::Sender<Result<(), String>>>,
     handoffs: VecDeque<(i64, Handoff)>,
     next_local_id: u64,
     asked: Vec<PendingSnapshot>,
@@ -175,7 +176,7 @@ impl ControlLoop {
             backlog,
             coordinator_queue: VecDeque::new(),
             waiting: VecDeque::new(),
-            move_replies: BTreeMap::new(),
+            move_replies: LiteMap::new(),
             handoffs: VecDeque::new(),
             next_local_id: 0,
             asked: Vec::new(),

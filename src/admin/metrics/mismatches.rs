@@ -1,6 +1,6 @@
 //! Metrics of nodes whose files or programs differ from what the cluster uses.
 
-use std::collections::BTreeSet;
+use highwater_metadata::collect::Collect as _;
 
 use super::{Exposition, MetricKind};
 use crate::metadata::image::Image;
@@ -16,7 +16,7 @@ pub(super) fn render(out: &mut Exposition, image: &Image) {
     let name = "highwater_node_cannot_serve";
     out.family(name, MetricKind::Gauge, "1 for each node that lacks what some of its replicas need.");
     let unserved = all.iter().filter(|it| it.kind <= MismatchKind::HoldsUnserved);
-    for node in BTreeSet::from_iter(unserved.flat_map(|it| &it.nodes)) {
+    for node in unserved.flat_map(|it| &it.nodes).collect_distinct() {
         out.sample(name, &[("node", node)], 1);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::log::storage::space::DiskSpace;
 use serde_json::json;
 
@@ -32,7 +33,7 @@ impl AdminPage {
 pub(super) fn measure_space(root: &Path, space: &DiskSpace) -> SpaceFigures {
     let folders = [root.to_owned(), root.join(PARTITIONS)];
     let disk_of = |folder: &PathBuf| Some((std::fs::metadata(folder).ok()?.dev(), data_dir::space(folder)?));
-    let disks = BTreeMap::from_iter(folders.iter().filter_map(disk_of));
+    let disks = folders.iter().filter_map(disk_of).collect_tree::<BTreeMap<_, _>>();
     let free_bytes = disks.values().map(|&(_, free)| free).min();
     let for_starts = reserve::NAMES.iter().map(|name| root.join(name));
     let for_evacuation = folders.iter().map(|folder| folder.join(EVACUATION_RESERVE));

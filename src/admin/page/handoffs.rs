@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 use highwater_shards::reactor::clock;
 use highwater_shards::sort;
@@ -63,7 +64,7 @@ impl AdminPage {
         off_core(move || {
             let (nodes, missing) = answers.decode::<ReplicaShards>();
             let nodes = nodes.into_iter().map(|(node, ReplicaShards { shards, replicas, plan })| {
-                let plan = BTreeMap::from_iter(plan);
+                let plan = plan.into_iter().collect_tree::<BTreeMap<_, _>>();
                 let replicas = replicas.into_iter().map(|(id, core)| {
                     let (topic, planned) = (topic_name(&image, id), plan.get(&id));
                     json!({ "topic": topic, "partition": id.index, "core": core, "planned": planned })

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use highwater_metadata::collect::Collect as _;
 use highwater_queues::wire::{QueueCall, QueueReply, QueueRequest};
 use highwater_shards::ids::PartitionIndex;
 use highwater_shards::mail::{Answer, Op};
@@ -55,7 +56,8 @@ impl AdminPage {
         let answers = self.ask_all(&image, PageQuery::Queues).await;
         off_core(move || {
             let (nodes, missing) = answers.decode::<Vec<QueuePartitionStatus>>();
-            let (heard, now_ms) = (BTreeMap::from_iter(nodes.into_values().flatten()), clock::wall_ms());
+            let (heard, now_ms) =
+                (nodes.into_values().flatten().collect_tree::<BTreeMap<_, _>>(), clock::wall_ms());
             let groups = image.share_groups.iter().map(|(group, topics)| {
                 let (mut whole, mut rows) = (QueueSummary::default(), Vec::new());
                 for topic in topics.keys().filter_map(|id| image.topic_by_id(*id)) {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Answer, Op, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers;
+use litemap::LiteMap;
 
 use crate::handle_env::HandleEnv;
 use crate::inbox::InboxOwner;
@@ -29,7 +30,7 @@ pub(super) struct Watches {
     env: Arc<HandleEnv>,
     inbox: Arc<dyn Answers>,
     local: Arc<LocalWatches>,
-    fetchers: BTreeMap<NodeId, Arc<Fetcher>>,
+    fetchers: LiteMap<NodeId, Arc<Fetcher>>,
 }
 
 /// Returns a read of committed transactions, which waits for records if `watches`.
@@ -59,7 +60,7 @@ impl Watches {
             })),
             reads: Mutex::default(),
         });
-        Self { env: Arc::clone(env), inbox, local, fetchers: BTreeMap::new() }
+        Self { env: Arc::clone(env), inbox, local, fetchers: LiteMap::new() }
     }
 
     /// Returns whether an answer will come. The low half of `token` is the partition's index. Call [`Self::flush`] later.

@@ -2,7 +2,6 @@
 
 mod jobs;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
@@ -14,6 +13,7 @@ use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate};
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use super::farewell::Farewell;
 use super::handle_env::HandleEnv;
@@ -40,7 +40,7 @@ impl HostsShared {
     }
 
     pub fn driver(self: &Arc<Self>, shard: ShardId) -> Box<dyn HostDriver> {
-        Box::new(NodeDriver { hosts: Arc::clone(self), shard, routes: BTreeMap::new() })
+        Box::new(NodeDriver { hosts: Arc::clone(self), shard, routes: LiteMap::new() })
     }
 
     pub fn start(&self, env: &Arc<HandleEnv>, ports: Vec<u16>) {
@@ -73,7 +73,7 @@ impl Answers for HostAnswers {
 struct NodeDriver {
     hosts: Arc<HostsShared>,
     shard: ShardId,
-    routes: BTreeMap<TopicId, LeaderRoutes>,
+    routes: LiteMap<TopicId, LeaderRoutes>,
 }
 
 impl HostDriver for NodeDriver {

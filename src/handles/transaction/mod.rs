@@ -6,12 +6,12 @@
 mod line;
 mod writer;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use highwater_services::keys::of_key;
 use highwater_shards::batch::BatchWriter;
+use litemap::LiteMap;
 
 use self::line::CommitLine;
 use self::writer::{COMMIT_TIMEOUT, TopicWriter, TransactionContent, TransactionWriter};
@@ -33,7 +33,7 @@ pub struct Transaction {
     env: Arc<HandleEnv>,
     rights: HandleRights,
     /// The topics that it has written to. It stays with their ids.
-    topics: BTreeMap<Arc<str>, Arc<TopicWriter>>,
+    topics: LiteMap<Arc<str>, Arc<TopicWriter>>,
     content: TransactionContent,
     turn: u32,
     line: Arc<CommitLine<TransactionContent>>,

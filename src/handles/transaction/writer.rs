@@ -14,6 +14,7 @@ use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence, TopicId};
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::TransactionClaim;
+use litemap::LiteMap;
 
 use super::line::{CommitLine, QueuedCommit};
 use crate::coordinator::{Coordinator, CoordinatorFailure, REPLACED, REQUEST_TIMEOUT};
@@ -95,7 +96,7 @@ pub(super) struct TransactionWriter {
     is_clean: bool,
     coordinator: Coordinator,
     /// The coordinators of the groups whose offsets it has committed.
-    groups: BTreeMap<Arc<str>, Coordinator>,
+    groups: LiteMap<Arc<str>, Coordinator>,
 }
 
 impl TransactionWriter {
@@ -112,7 +113,7 @@ impl TransactionWriter {
             producer: (-1, -1),
             is_clean: false,
             coordinator: Coordinator::of_transactions(env, id),
-            groups: BTreeMap::new(),
+            groups: LiteMap::new(),
         }
     }
 

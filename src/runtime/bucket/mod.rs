@@ -31,6 +31,7 @@ use highwater_shards::reactor::outside::{Gate, Visitor};
 use highwater_shards::time::Instant;
 pub use highwater_tier::Status;
 use highwater_tier::{Fault, Findings, Listed, Offsets, Safeguards, Scope, Settings, Tier, World};
+use litemap::LiteMap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::LocalSet;
 
@@ -228,7 +229,7 @@ async fn serve(
 
 struct NodeTierIo {
     store: BucketClient,
-    clients: RefCell<BTreeMap<NodeId, NodeClient>>,
+    clients: RefCell<LiteMap<NodeId, NodeClient>>,
     shards: Vec<Visitor>,
     pending: RefCell<BTreeMap<Token, oneshot::Sender<Answer>>>,
     /// Begins at a random number.

@@ -13,7 +13,6 @@ mod clients;
 #[cfg(feature = "tls")]
 mod server;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +22,7 @@ use highwater_base::{error, info, warn};
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::tls::ListenerTls;
+use litemap::LiteMap;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
@@ -197,7 +197,7 @@ pub struct Certificates {
     entries: watch::Receiver<Vec<ListenerCertificate>>,
     interval: Duration,
     /// Maps the index of each listen address to the digest of the certificate files last sent to the shards.
-    sent_digests: BTreeMap<u8, [u8; 32]>,
+    sent_digests: LiteMap<u8, [u8; 32]>,
 }
 
 impl Certificates {
@@ -234,7 +234,7 @@ impl Certificates {
             entries.push(ListenerCertificate::load(ADMIN, None, Vec::new(), settings)?);
         }
         let (sender, entries) = watch::channel(entries);
-        Ok(Self { sender, entries, interval: shared.reload_interval, sent_digests: BTreeMap::new() })
+        Ok(Self { sender, entries, interval: shared.reload_interval, sent_digests: LiteMap::new() })
     }
 
     /// Returns a getter for the admin port's current certificate. The getter returns `None` if the port has no TLS.

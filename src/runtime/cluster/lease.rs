@@ -9,6 +9,7 @@ use bytes::Bytes;
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
+use litemap::LiteMap;
 
 use super::{ClusterDriver, ClusterPhase, JoinedCluster, TaskResult, TaskSlots};
 use crate::control::lease::{CALL_LEASE, ControllerRaftState, LeaseRequest, decode_asking, encode_asking};
@@ -28,13 +29,13 @@ pub(super) struct PendingLeaseCalls {
     /// The count of this node's in-flight lease requests.
     asked: TaskSlots,
     /// Lease requests from other nodes that await a response.
-    calls: BTreeMap<LeaseId, Incoming>,
+    calls: LiteMap<LeaseId, Incoming>,
     last: u64,
 }
 
 impl PendingLeaseCalls {
     pub fn new(answer_time_max: Duration) -> Self {
-        Self { answer_time_max, asked: TaskSlots::default(), calls: BTreeMap::new(), last: 0 }
+        Self { answer_time_max, asked: TaskSlots::default(), calls: LiteMap::new(), last: 0 }
     }
 }
 

@@ -11,6 +11,7 @@ use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock;
 use highwater_shards::sort;
+use litemap::LiteMap;
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::{act, endpoint};
@@ -40,7 +41,7 @@ pub(super) struct MembershipDriver {
     result_sender: mpsc::Sender<TaskResult>,
     /// The Raft members that were last passed to [`Peers`].
     known: BTreeMap<NodeId, raft::Member>,
-    replies: BTreeMap<Ticket, OnChanged>,
+    replies: LiteMap<Ticket, OnChanged>,
     /// The last term whose leader's port was found closed.
     leader_closed_term: Option<u64>,
 }
@@ -60,7 +61,7 @@ impl MembershipDriver {
             election_timeout,
             result_sender,
             known: BTreeMap::new(),
-            replies: BTreeMap::new(),
+            replies: LiteMap::new(),
             leader_closed_term: None,
         }
     }

@@ -32,6 +32,7 @@ use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::sort;
 use highwater_shards::time::{Instant, LogLimit};
+use litemap::LiteMap;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -147,7 +148,7 @@ pub struct ClusterDriver {
     program: Option<mpsc::Sender<Order>>,
     /// Counts the transaction calls in flight, keyed by `(target node, is_marker)`. Calls that write transaction
     /// markers have their own limit.
-    txn_calls: std::collections::BTreeMap<(NodeId, bool), TaskSlots>,
+    txn_calls: LiteMap<(NodeId, bool), TaskSlots>,
     pin: ControlAffinity,
 }
 

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use futures_util::future::try_join_all;
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::image::Image;
 use highwater_metadata::tiers::{Change, Folder, Garbage, ITEMS_MAX, TieredTopic};
 use highwater_shards::ids::{Offset, PartitionIndex, ProducerId};
@@ -92,7 +93,11 @@ impl Restore {
 
     /// Cuts the offsets of groups to the ends of the histories. Those beyond are the only trace of later records.
     fn cut_offsets(&mut self) {
-        let shelves = BTreeMap::from_iter(self.topics.iter().map(|topic| (&topic.name, &topic.tiered_topic)));
+        let shelves = self
+            .topics
+            .iter()
+            .map(|topic| (&topic.name, &topic.tiered_topic))
+            .collect_tree::<BTreeMap<_, _>>();
         let mut beyond = BTreeMap::new();
         for offsets in self.offsets.values_mut() {
             offsets.retain(|(topic, _), _| shelves.contains_key(topic));

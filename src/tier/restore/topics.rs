@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
+use highwater_metadata::collect::Collect as _;
 use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::tiers::{Folder, Garbage, Span, TieredTopic};
 use highwater_metadata::topic_config::{REMOTE, is_tiered};
@@ -37,8 +38,11 @@ impl<W: World> Tier<W> {
     pub(super) async fn plan_topics(self: &Rc<Self>, plan: &mut Restore) -> Result<(), Fault> {
         let listed = self.with_retries(async || self.world.list_dated(TOPICS, None).await).await?;
         let (mut folders, tiers) = (inventories(listed), plan.image.tiers.clone());
-        let ids =
-            BTreeMap::from_iter(tiers.shelves.iter().map(|(id, tiered_topic)| (tiered_topic.folder, *id)));
+        let ids = tiers
+            .shelves
+            .iter()
+            .map(|(id, tiered_topic)| (tiered_topic.folder, *id))
+            .collect_tree::<BTreeMap<_, _>>();
         ids.keys().for_each(|folder| _ = folders.entry(*folder).or_default());
         // Of two topics with one name, the later gets it.
         let mut folders = Vec::from_iter(folders);
