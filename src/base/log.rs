@@ -4,7 +4,7 @@
 //! own. So a line's target is the path under which that crate shows the module, and not the name of the crate beneath.
 
 /// The released paths of the modules that do not log under their crate's name. The first match counts.
-const PATHS: [(&str, &str); 8] = [
+const PATHS: [(&str, &str); 9] = [
     ("admin", "highwater::runtime"),
     ("base::core_mask", "highwater::runtime::core_mask"),
     ("base", "highwater"),
@@ -13,6 +13,7 @@ const PATHS: [(&str, &str); 8] = [
     ("handles", "highwater::api"),
     ("node::api", "highwater::api"),
     ("node", "highwater::runtime"),
+    ("runtime::cluster::formation", "highwater::runtime::cluster"),
 ];
 
 /// The path of a module in the `highwater` crate.
@@ -106,7 +107,7 @@ mod tests {
             ("highwater_raft::log::db", "highwater::raft::log::db"),
             ("highwater_node::boot", "highwater::runtime::boot"),
             ("highwater_admin::http::guard", "highwater::runtime::http::guard"),
-            ("highwater_runtime::cluster", "highwater::runtime::cluster"),
+            ("highwater_runtime::cluster::formation", "highwater::runtime::cluster"),
             ("highwater_node::api::running", "highwater::api::running"),
             ("highwater_handles::group::member", "highwater::api::group::member"),
             ("highwater_gossip_udp::swim", "highwater::runtime::swim"),

@@ -7,8 +7,10 @@
 mod addresses;
 pub mod balancer;
 mod calls;
+mod changes;
 mod discovery;
 mod distances;
+mod formation;
 mod gossip;
 mod kafka;
 mod lease;
@@ -19,10 +21,10 @@ mod quorum;
 mod report;
 mod roll_call;
 mod streams;
+mod task_slots;
 mod transactions;
 mod transport;
 
-use std::cell::Cell;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,7 +36,7 @@ use highwater_shards::sort;
 use highwater_shards::time::{Instant, LogLimit};
 use litemap::LiteMap;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::Interval;
 
 use self::addresses::MemberCall;
 use self::balancer::{BalancerDriver, BalancerSetup};
@@ -47,23 +49,21 @@ use self::members::MembershipDriver;
 use self::mistake::MistakeState;
 pub use self::orders::Order;
 pub use self::report::IdentityReport;
+use self::task_slots::TaskSlots;
 pub use self::transport::PeersSetup;
 use super::NodeError;
 use super::core_mask::CoreMask;
 use super::drill::Drill;
-use crate::control::addresses::{AddressBook, Process, Sighting};
-use crate::control::balancing::BalanceMode;
+use crate::control::addresses::{AddressBook, Sighting};
 use crate::control::forming::wire::JoinAnswer;
 use crate::control::forming::{
-    self, CallId, ClusterId, FormationState, Forming, FormingConfig, Founders, IdentityQueryResult, Member,
-    NodeIdentityReport, OtherClusters, Output, RollCall,
+    self, CallId, ClusterId, Forming, FormingConfig, Founders, IdentityQueryResult, Member, OtherClusters,
+    RollCall,
 };
-use crate::control::lease::LeaseDurations;
 use crate::control::liveness::{GossipStateChange, Hint};
-use crate::control::membership::change::{Change, MembershipChangeError, MembershipChangeResult};
+use crate::control::membership::change::MembershipChangeResult;
 use crate::control::{self, ProposalId, membership};
 use crate::fronts::Fronts;
-use crate::metadata::collect::Collect as _;
 use crate::metadata::command::Entry;
 use crate::metadata::image::{Endpoint, Image, Incarnation};
 use crate::metadata::request::{Reply, Request};
@@ -71,7 +71,7 @@ use crate::net::Incoming;
 use crate::net::auth::{PeerIdentity, VERSION};
 use crate::net::peers::{Applicant, ForeignMember, KafkaStream, Peers, Registration, Stream};
 use crate::net::stats::NetStats;
-use crate::raft::{self, AdminError, NoNetwork, Raft, RaftConfig, RaftError, RaftStats, Status};
+use crate::raft::{self, Raft, RaftConfig, RaftError, RaftStats, Status};
 
 /// Interval between two runs of the periodic cluster tasks. These tasks check whether the Raft membership should
 /// change, renew this node's partition leadership lease, and call absent nodes.
@@ -380,15 +380,6 @@ impl ClusterDriver {
         })
     }
 
-    /// Starts the metadata log if the node is in a cluster. Otherwise starts the search for a cluster. The search
-    /// advances as the caller handles the events from [`Self::next`].
-    pub(crate) async fn begin(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
-        match &self.state {
-            ClusterPhase::Persisting { .. } => self.start_raft().await,
-            _ => Ok(Vec::new()),
-        }
-    }
-
     /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
     pub(crate) async fn next(&mut self, now: impl Fn() -> Instant) -> RaftOrClusterEvent {
         let Self {
@@ -539,148 +530,6 @@ impl ClusterDriver {
         }
     }
 
-    /// Passes one input to the state machine that forms a cluster, and carries out its outputs.
-    fn form(&mut self, now: Instant, input: forming::Input) -> Result<Vec<ClusterEffect>, NodeError> {
-        let ClusterPhase::Forming { forming, .. } = &mut self.state else { return Ok(Vec::new()) };
-        let stats = self.peers.as_ref().map(Peers::stats);
-        forming.set_has_connections(stats.is_some_and(|stats| stats.inbound + stats.unproven > 0));
-        forming.handle(now, input);
-        let outputs: Vec<Output> = std::iter::from_fn(|| forming.poll_output()).collect();
-        let mut effects = Vec::new();
-        for output in outputs {
-            match output {
-                Output::Ask { call, seed } => self.ask(call, seed),
-                Output::Join { call, node, at, cluster } => {
-                    highwater_base::info!(
-                        "joining cluster {cluster} through node {node} at {}",
-                        forming::show(&at)
-                    );
-                    self.ask_to_join(call, node, at);
-                }
-                Output::Waiting(what) => {
-                    highwater_base::warn!("in no cluster yet: {what}");
-                    self.waits_for = what;
-                }
-                Output::Found { cluster, founders } => {
-                    highwater_base::info!(
-                        "founding cluster {cluster} together with all {} seeds",
-                        founders.members().len()
-                    );
-                    effects.push(self.keep(cluster, founders));
-                }
-                Output::Joined { cluster, founders } => {
-                    highwater_base::info!("joined cluster {cluster}");
-                    effects.push(self.keep(cluster, founders));
-                }
-                Output::Fatal(fatal) => return Err(NodeError::Forming(fatal)),
-            }
-        }
-        Ok(effects)
-    }
-
-    fn keep(&mut self, cluster: ClusterId, founders: Founders) -> ClusterEffect {
-        let ClusterPhase::Forming { start, .. } = std::mem::replace(&mut self.state, ClusterPhase::Stopped)
-        else {
-            unreachable!("only who forms comes into a cluster")
-        };
-        self.state = ClusterPhase::Persisting { cluster, founders: founders.clone(), start };
-        ClusterEffect::PersistIdentity { cluster, founders }
-    }
-
-    /// Starts the metadata log. Call this once the node's cluster identity is durable.
-    pub(crate) async fn start_raft(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
-        let ClusterPhase::Persisting { cluster, founders, start } =
-            std::mem::replace(&mut self.state, ClusterPhase::Stopped)
-        else {
-            unreachable!("the log starts once, when the cluster is known")
-        };
-        let RaftStartParams { config, storage, gossip, incarnation } = start;
-        let election_timeout = config.election_min;
-        let is_new = storage.is_new();
-        // The log's thread inherits this mask.
-        self.pin.helpers.apply();
-        let started = match &self.peers {
-            Some(peers) => {
-                peers.set_cluster(cluster);
-                // A log that is not new has the present addresses.
-                for founder in founders.members().iter().filter(|_| is_new) {
-                    peers.set_peer(founder.node, founder.at.clone());
-                }
-                Raft::start(config, storage, peers.clone()).await
-            }
-            None => Raft::start(config, storage, NoNetwork).await,
-        };
-        self.pin.hold();
-        let (raft, events) = started?;
-        let mut effects = vec![ClusterEffect::Input(control::Input::ClusterId(cluster.to_string().into()))];
-        // Only founders create the log. Any other node gets it from the log's leader.
-        if is_new && founders.get(self.member.node).is_some_and(|founder| founder.disk == self.member.disk) {
-            let mode = self.balancer.as_ref().map(|balancer| balancer.setup.config.get().mode);
-            if matches!(mode, Some(None | Some(BalanceMode::On))) {
-                effects.push(ClusterEffect::Founded(
-                    founders.members().iter().map(|member| member.node).collect(),
-                ));
-            }
-            let members = founders.members().iter().map(|member| (member.node, calls::raft_member(member)));
-            match raft.initialize(&members.collect_tree()).await {
-                Ok(()) | Err(AdminError::Initialized) => {}
-                Err(error) => return Err(NodeError::Raft(RaftError::Fatal(error.to_string()))),
-            }
-        }
-        let status = raft.status();
-        let others = status.members.keys().filter(|node| **node != self.member.node).count();
-        if self.peers.is_none() && others > 0 {
-            return Err(NodeError::NotAlone { cluster: cluster.to_string(), others });
-        }
-        let mut tick = tokio::time::interval(CHECK_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let members = MembershipDriver::new(
-            self.member.clone(),
-            self.voters,
-            election_timeout,
-            raft.clone(),
-            self.result_sender.clone(),
-        );
-        let mut log = members.log_state();
-        match (&self.peers, &self.drill) {
-            (Some(peers), Some(drill)) => peers.avoid(drill.avoided(&log, &self.member.at, &self.seeds)?),
-            (Some(_), None) => {}
-            // A standalone node has no address, whatever it once had.
-            (None, _) => log.members.clear(),
-        }
-        let me = Process { node: self.member.node, disk: self.member.disk, incarnation, run: Some(self.run) };
-        let addresses = AddressBook::new(me, self.member.at.clone(), &self.seeds, &log);
-        let gossip = gossip
-            .map(|setup| GossipDriver::start(setup, self.member.node, incarnation, cluster, &self.seeds));
-        let gossip = gossip.transpose()?;
-        let leases = PendingLeaseCalls::new(LeaseDurations::of(election_timeout).lease);
-        let running = JoinedCluster {
-            raft,
-            events,
-            incarnation,
-            cluster,
-            founders,
-            members,
-            addresses,
-            is_new,
-            copies_logged: LogLimit::default(),
-            tick,
-            gossip,
-            leases,
-            roll_call: RollCall::new(&self.member, &self.seeds),
-            other_clusters: OtherClusters::default(),
-            related_clusters: OtherClusters::default(),
-        };
-        self.state = ClusterPhase::Running(Box::new(running));
-        // No call waits yet, so nothing looks at the image.
-        self.drain_addresses(&Image::default(), &mut effects);
-        if let Some(why) = self.why_mistaken() {
-            highwater_base::error!("{why}");
-            effects.push(ClusterEffect::FoundedByMistake(true));
-        }
-        Ok(effects)
-    }
-
     /// Proposes an entry for the metadata log. Panics if Raft has not started on this node. That cannot happen in
     /// practice, because a node proposes only after it has learned of a leader.
     pub fn propose(&self, proposal: ProposalId, entry: &Entry) {
@@ -688,55 +537,6 @@ impl ClusterDriver {
             ClusterPhase::Running(running) => running.raft.propose(proposal, entry),
             _ => unreachable!("nobody leads a log that has not started"),
         }
-    }
-
-    /// Handles an operator's request to change the cluster, or forwards it to the leader.
-    pub(crate) fn change(
-        &mut self,
-        now: Instant,
-        change: Change,
-        image: &Image,
-        reply: OnChanged,
-    ) -> Result<Vec<ClusterEffect>, NodeError> {
-        let mut effects = Vec::new();
-        match (&mut self.state, &self.peers, change) {
-            (_, None, _) => reply(Err(MembershipChangeError::refused(
-                "this node is standalone (`cluster.mode: standalone`)",
-            ))),
-            (ClusterPhase::Forming { .. }, _, Change::JoinThrough(at)) => {
-                reply(Ok(format!(
-                    "asking {} to let this node join; `highwater cluster status` shows when it has joined",
-                    forming::show(&at)
-                )));
-                effects = self.form(now, forming::Input::JoinThrough(at))?;
-            }
-            (ClusterPhase::Forming { .. } | ClusterPhase::Persisting { .. } | ClusterPhase::Stopped, ..) => {
-                reply(Err(MembershipChangeError::not_now("this node is in no cluster yet")));
-            }
-            (ClusterPhase::Running(running), _, Change::JoinThrough(_)) => {
-                reply(Err(MembershipChangeError::refused(format!(
-                    "this node is in cluster {} already",
-                    running.cluster
-                ))));
-            }
-            (ClusterPhase::Running(running), Some(peers), change) => {
-                let leader = running.raft.status().leader;
-                // The request needs a leader, whose election may be waiting for this very node.
-                if let Change::Replace(node) | Change::RemoveByForce(node) = change {
-                    running.raft.declare_lost(node);
-                }
-                match leader {
-                    Some(leader) if leader == self.member.node => {
-                        effects = running.members.change(image, &change, reply);
-                    }
-                    Some(leader) => calls::forward_change(peers.clone(), leader, change, reply),
-                    None => reply(Err(MembershipChangeError::not_now(
-                        "there is no metadata leader at the moment",
-                    ))),
-                }
-            }
-        }
-        Ok(effects)
     }
 
     /// Updates the disks of the Raft members. On the leader, also checks whether the membership should change.
@@ -785,17 +585,6 @@ impl ClusterDriver {
         effects
     }
 
-    /// Changes the gossip keys of this node only.
-    pub fn change_keys(&mut self, change: KeyChange) -> Result<String, String> {
-        if self.peers.is_none() {
-            return Err("this node is standalone (`cluster.mode: standalone`)".into());
-        }
-        let ClusterPhase::Running(running) = &mut self.state else {
-            return Err("this node is in no cluster yet".into());
-        };
-        running.gossip.as_mut().expect("a node with peers gossips").change_keys(change)
-    }
-
     /// Transfers the leadership of the metadata log when this node begins to stop, so that the other nodes need not
     /// wait for an election timeout.
     pub fn on_stop(&mut self) {
@@ -811,21 +600,6 @@ impl ClusterDriver {
             && let Some(gossip) = &mut running.gossip
         {
             gossip.leave();
-        }
-    }
-
-    fn who(&self) -> Option<NodeIdentityReport> {
-        match &self.state {
-            ClusterPhase::Forming { forming, .. } => Some(forming.who()),
-            ClusterPhase::Running(running) => Some(NodeIdentityReport {
-                member: self.member.clone(),
-                seeds: self.seeds.clone(),
-                standing: FormationState::Formed {
-                    cluster: running.cluster,
-                    founders: running.founders.clone(),
-                },
-            }),
-            ClusterPhase::Persisting { .. } | ClusterPhase::Stopped => None,
         }
     }
 
@@ -884,27 +658,5 @@ async fn next_gossip_hint(gossip: &mut Option<GossipDriver>) -> Hint {
     match gossip {
         Some(gossip) => gossip.next().await,
         None => std::future::pending().await,
-    }
-}
-
-/// Counts running tasks, to limit their number. A task holds a [`TaskSlot`] while it runs.
-#[derive(Clone, Default)]
-struct TaskSlots(Rc<Cell<usize>>);
-
-struct TaskSlot(Rc<Cell<usize>>);
-
-impl TaskSlots {
-    fn take(&self, max: usize) -> Option<TaskSlot> {
-        if self.0.get() >= max {
-            return None;
-        }
-        self.0.set(self.0.get() + 1);
-        Some(TaskSlot(Rc::clone(&self.0)))
-    }
-}
-
-impl Drop for TaskSlot {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
     }
 }
