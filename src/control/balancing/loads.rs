@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use highwater_metadata::balance::MoveReason;
 use highwater_metadata::image::Image;
 use highwater_shards::ids::{LeaderEpoch, Map, NodeId, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::BalancerConfig;
+use super::model::DISK_MARGIN;
 
 /// Traffic is averaged over this many intervals.
 const AVERAGE_INTERVALS: u32 = 360;
@@ -43,6 +45,9 @@ pub struct ClusterLoads {
     /// replicas that are down. It sends no copy. Only the controller knows them.
     #[serde(skip)]
     pub(super) unserved: BTreeSet<PartitionId>,
+    /// The nodes whose disks have exceeded the limit, and are not well below it yet. Only the controller knows them.
+    #[serde(skip)]
+    relieving: BTreeSet<NodeId>,
     pub(super) knows_traffic: bool,
     /// The nodes that are up and have not reported.
     pub missing: Vec<NodeId>,
@@ -56,6 +61,26 @@ pub(super) struct PartitionLoad {
 
 impl ClusterLoads {
     /// Whether the node's disk has to be relieved.
+    pub(super) fn needs_relief(&self, node: NodeId) -> bool {
+        self.is_full(node) || self.relieving.contains(&node)
+    }
+
+    /// Keeps the relief of a disk going until its goal. A new controller learns of it from the moves under way.
+    fn track_relief(&mut self, image: &Image) {
+        let goal = f64::from(self.disk_percent_max) / 100.0 - DISK_MARGIN / 2.0;
+        let above_goal = self
+            .disks
+            .iter()
+            .filter(|(_, (bytes, free))| bytes.saturating_sub(*free) as f64 > *bytes as f64 * goal);
+        let is_moving =
+            |node: NodeId| image.balance.moves.values().any(|it| it.reason == MoveReason::DiskFull(node));
+        self.relieving = above_goal
+            .map(|(&node, _)| node)
+            .filter(|&node| self.needs_relief(node) || is_moving(node))
+            .collect();
+    }
+
+    /// Whether the node's disk is above its limit.
     pub(super) fn is_full(&self, node: NodeId) -> bool {
         let free_min = |bytes: u64| bytes / 100 * u64::from(100 - self.disk_percent_max);
         self.disks.get(&node).is_some_and(|&(bytes, free)| free < free_min(bytes))
@@ -169,6 +194,7 @@ impl LoadMeter {
                 (counter.leader_epoch, counter.at, counter.written) = (leader_epoch, now, written);
             }
         }
+        loads.track_relief(image);
         self.find_unserved(now, image, config.interval, reports);
     }
 

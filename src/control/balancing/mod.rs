@@ -240,7 +240,7 @@ impl NodeBalancer {
                 && !image.balance.is_paused,
             open: image.nodes.values().filter(|node| node.takes_replicas()).map(|node| node.id).collect(),
             dead: dead.map(|(id, _)| id).collect(),
-            full: image.nodes.keys().copied().filter(|id| self.meter.loads.is_full(*id)).collect(),
+            full: image.nodes.keys().copied().filter(|id| self.meter.loads.needs_relief(*id)).collect(),
             has_operator_moves: image.balance.moves.values().any(|it| it.automatic.is_none()),
         };
         if assumptions != self.assumptions {
@@ -368,7 +368,7 @@ impl NodeBalancer {
             _ if self.meter.loads.damaged.contains(&id) => Some("a replica is damaged".into()),
             _ if !image.can_serve(node, topic) => Some(format!("node {node} cannot serve the topic")),
             _ if is_lost(node) || image.is_drained(node) => Some(format!("node {node} is down or drained")),
-            _ => self.assumptions.full.contains(&node).then(|| MoveReason::DiskFull(node).to_string()),
+            _ => self.meter.loads.is_full(node).then(|| MoveReason::DiskFull(node).to_string()),
         })
     }
 

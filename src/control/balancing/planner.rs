@@ -124,7 +124,7 @@ pub fn plan_with(
     if matches!(goal, Goal::Maintain { .. } | Goal::Rebalance) {
         for node in Vec::from_iter(planner.search.model.open_nodes()) {
             let id = planner.search.model.nodes[node].id;
-            plan.full.extend((loads.is_full(id) && !planner.relieve(node)).then_some(id));
+            plan.full.extend((loads.needs_relief(id) && !planner.relieve(node)).then_some(id));
         }
     }
     if let Some(thresholds) = thresholds(goal, loads) {

@@ -146,6 +146,19 @@ fn a_disk_that_fills_is_relieved_while_others_have_room() {
 }
 
 #[test]
+fn the_relief_of_a_disk_goes_on_below_the_limit_until_its_goal() {
+    let mut rig = Rig::new(0, 5, 0);
+    rig.create(300, 3, 1.0);
+    rig.settle();
+    let disk_bytes = rig.sums(0)[&NodeId(1)] / 0.86;
+    rig.disk_bytes =
+        (0..5).map(|node| (NodeId(node), disk_bytes * if node == 1 { 1.0 } else { 3.0 })).collect();
+    rig.run(600);
+    let share = rig.sums(0)[&NodeId(1)] / disk_bytes;
+    assert!((0.75..=0.80).contains(&share), "{share}");
+}
+
+#[test]
 fn pinned_partitions_stay_but_for_a_replica_on_a_dead_node_and_damaged_ones_wholly() {
     let mut rig = even(3, 0);
     rig.apply(Command::Balance(BalanceChange::Pin {
