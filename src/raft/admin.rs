@@ -313,6 +313,11 @@ impl Raft {
         for voters in self.0.shared.machine.borrow().membership.membership().get_joint_config() {
             status.voters.retain(|node| voters.iter().any(|id| node_id(*id) == Some(*node)));
         }
+        // A full leader hands over, but openraft reports the successor only once it has stored the new term.
+        if self.is_full() && status.voters.len() > 1 && status.leader == Some(status.node) {
+            status.leader = None;
+            status.progress.clear();
+        }
         status
     }
 

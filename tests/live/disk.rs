@@ -12,7 +12,7 @@ use kafka_protocol::messages::DeleteTopicsRequest;
 
 use crate::cluster::{Fleet, highwater, leader, topics, wait_for_leader};
 use crate::harness::small_disk::{BTRFS, SmallDisk, run, small_disk};
-use crate::node::{Home, Node, wait_for};
+use crate::node::{Home, Node, total, wait_for};
 use crate::records::{Producer, batch};
 use crate::wire::{Conn, NONE, change, topic_name};
 
@@ -332,6 +332,7 @@ fn a_metadata_leader_whose_disk_is_full_hands_over_and_catches_up_when_space_ret
         highwater(&["topic", "create", "meanwhile", "--bootstrap", &other.client.to_string()]);
         topics(other).contains("meanwhile").then_some(())
     });
+    assert_eq!(total(std::slice::from_ref(&full), "raft_is_leader"), 0);
     fs::remove_file(disk.folder.join("ballast")).unwrap();
     wait_for("the former leader to catch up", || topics(&full).contains("meanwhile").then_some(()));
     node.kill();
