@@ -280,7 +280,9 @@ fn render(MirrorStatus { name, definition, error, groups, topics, leftovers }: &
         definition.topics.join(","),
         or_dash(Some(definition.groups.join(",")).filter(|all| !all.is_empty()))
     );
-    head.extend(groups.map(|groups| format!(" ({groups} copied)")));
+    // Only the groups of topics that are still being copied are counted.
+    let is_copying = topics.iter().any(|topic| topic.state == "copying");
+    head.extend(groups.filter(|_| is_copying).map(|groups| format!(" ({groups} copied)")));
     head.extend(definition.bytes_per_second.map(|rate| format!("; at most {}/s", size(rate))));
     head.extend(error.iter().map(|error| format!("; {error}")));
     let (left, right) = (Align::Left, Align::Right);

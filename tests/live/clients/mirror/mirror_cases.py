@@ -86,9 +86,11 @@ def groups(source):
                 write(source, "orders", partition)
             target.mirror("sync")
             consume_at(fleet)
+        target.until("the count of groups", lambda: " copied)" in target.mirror("status"))
         target.mirror("promote", "--topics", "orders")
         write(target, "orders")
         consume_at(target)
+        assert " copied)" not in (said := target.mirror("status")), said
 
 
 def read_only(source):
