@@ -46,7 +46,9 @@ use super::Slot;
 use super::disk::{DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, OpNo, SegmentName};
 use super::segment::SegmentMeta;
 use super::segment::format::Seed;
-use super::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES, Index, IndexEntry};
+use super::segment::index::{
+    BadIndex, INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES, Index, IndexEntry,
+};
 use crate::ids::{Map, Offset, PartitionId};
 use crate::time::Instant;
 
@@ -753,15 +755,18 @@ impl Reader {
         let (index, bad) = match result {
             Ok(bytes) => {
                 let loaded = Index::load(&name, bytes, segment_bytes);
-                (loaded.index, loaded.bad.map(|bad| bad.to_string()))
+                // A crash leaves an unfinished write, or entries for batches that recovery has cut off the segment.
+                let is_unfinished = bytes.len() < INDEX_HEADER_BYTES
+                    || matches!(loaded.bad, Some(BadIndex::Beyond | BadIndex::CutShort));
+                (loaded.index, loaded.bad.map(|bad| (bad.to_string(), !is_unfinished)))
             }
-            Err(error) => (Index::default(), Some(error.to_string())),
+            // A young segment has no index file yet.
+            Err(error) => (Index::default(), Some((error.to_string(), *error != DiskError::Missing))),
         };
-        if let Some(bad) = bad {
+        if let Some((bad, is_damaged)) = bad {
             self.shared.stats.index_rebuilds += 1;
             let entries = index.entries().len();
-            // A young segment has no index file yet.
-            if !matches!(result, Err(DiskError::Missing)) {
+            if is_damaged {
                 tracing::warn!(
                     partition = %name.partition, index = %name, entries, bad,
                     "the index is damaged; rebuilding all but its valid entries"
