@@ -218,7 +218,7 @@ pub struct DamagedReplica {
     pub lost_from: Option<Offset>,
     /// What the replica does about it.
     pub state: RepairState,
-    /// The replicas whose answer it waits for.
+    /// The replicas whose answer it waits for, or its own node if it waits for disk space.
     pub waits_for: Vec<NodeId>,
 }
 

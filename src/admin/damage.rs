@@ -75,7 +75,7 @@ pub struct DamageFinding {
     /// How much of a segment is written, in the state `rewriting`.
     pub percent: Option<u8>,
     pub next: RepairAdvice,
-    /// The nodes that `next` concerns.
+    /// The nodes that `next` concerns. The replica's own node means that it waits for disk space.
     pub waits_for: Vec<NodeId>,
 }
 
@@ -135,9 +135,13 @@ impl DamageSurvey {
         let elected = findings.iter().filter(|finding| finding.is_elected());
         let needs: BTreeMap<_, _> =
             elected.map(|it| (it.name(), (it.next, it.waits_for.clone()))).collect_tree();
-        for finding in findings.iter_mut().filter(|finding| finding.state == RepairStateJson::Waiting) {
+        for finding in
+            findings.iter_mut().filter(|it| it.state == RepairStateJson::Waiting && !it.lacks_room())
+        {
             if let Some(need) = needs.get(&finding.name()) {
                 (finding.next, finding.waits_for) = need.clone();
+                // The leader may wait for this very follower, which is no lack of room.
+                finding.waits_for.retain(|&node| node != finding.node);
             }
         }
         sort::by_key(&mut findings, |it| {
@@ -165,6 +169,7 @@ impl DamageSurvey {
             .partition(|other| self.unknown.get(other) == Some(&NoReportReason::TooOld));
         let (next, waits_for) = match state {
             RepairStateJson::Rewriting | RepairStateJson::Rereading => (RepairAdvice::Wait, Vec::new()),
+            RepairStateJson::Waiting if replica.waits_for == [node] => (RepairAdvice::Wait, vec![node]),
             _ if !absent.is_empty() => (RepairAdvice::StartNodes, absent),
             RepairStateJson::Waiting | RepairStateJson::Unrepairable if !too_old.is_empty() => {
                 (RepairAdvice::UpgradeNodes, too_old)
@@ -229,6 +234,11 @@ impl DamageFinding {
         self.leader == Some(self.node)
     }
 
+    /// Whether the repair waits for space on the replica's own disk.
+    pub fn lacks_room(&self) -> bool {
+        self.waits_for == [self.node]
+    }
+
     /// Whether this is more than a comparison of logs after a crash.
     pub fn is_damaged(&self) -> bool {
         self.state != RepairStateJson::Comparing || !self.holes.is_empty() || self.lost_from.is_some()
@@ -258,6 +268,7 @@ impl DamageFinding {
             RepairStateJson::Rereading => "rereading the repaired log".into(),
             RepairStateJson::Comparing if self.waits_for.is_empty() => "comparing logs".into(),
             RepairStateJson::Comparing => format!("comparing logs, waiting for {}", nodes(&self.waits_for)),
+            RepairStateJson::Waiting if self.lacks_room() => "waiting for disk space".into(),
             RepairStateJson::Waiting if self.waits_for.is_empty() => "waiting for its repair".into(),
             RepairStateJson::Waiting => format!("waiting for {}", nodes(&self.waits_for)),
         }

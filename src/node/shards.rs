@@ -19,7 +19,7 @@ use crate::fronts::{Fronts, ShardExtensions, shards::new_shard};
 use crate::kafka::{Kafka, KafkaConfig};
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
-use crate::runtime::data_dir::DataDir;
+use crate::runtime::data_dir::{DataDir, device_of};
 use crate::runtime::{NodeError, listeners};
 
 /// Maximum number of requests in flight per connection.
@@ -36,7 +36,10 @@ pub(super) fn disk_space(config: &Config, shards: u16, data_dir: &DataDir) -> Di
     let disk_bytes = data_dir.disk_bytes();
     let fitted = config.storage.fitted(shards.into(), disk_bytes, config.profile);
     let for_logs = disk_bytes.map(|bytes| bytes.saturating_sub(METADATA_BYTES).max(bytes / 4));
+    let journals: Vec<u64> =
+        (0..shards).map(|shard| device_of(&data_dir.journal_of(ShardId(shard)))).collect();
     DiskSpace::new(shards, fitted.journal_file_bytes, for_logs, config.storage.free_bytes_min)
+        .on_devices(device_of(&data_dir.partitions()), &journals)
 }
 
 pub(super) fn shard_setups(

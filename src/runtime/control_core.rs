@@ -198,7 +198,8 @@ impl ControlLoop {
             self.serve_groups()?;
             self.retry_backlog();
             self.answer_snapshots();
-            self.core.reserve.tend(clock::now(), self.cluster.is_log_full());
+            let is_metadata_refused = self.core.store.take_refusal() || self.cluster.is_log_full();
+            self.core.reserve.tend(clock::now(), is_metadata_refused);
             if self.core.control.poll_timeout().is_some_and(|at| at <= clock::now()) {
                 self.handle(Input::Timeout)?;
             }

@@ -13,8 +13,8 @@ use highwater_metadata::envelope::EnvelopeError;
 pub enum StoreError {
     /// The disk is full or the quota is exceeded. The write can succeed once space is freed.
     #[error(
-        "{}: no space left for the metadata: enlarge the disk, or remove files outside the data directory, but \
-         none inside it. If the node has ended, start it again", file.display()
+        "{}: no space left for the metadata: enlarge the disk or its quota, or remove files outside the data \
+         directory, but none inside it. If the node has ended, start it again", file.display()
     )]
     Full {
         /// The file that could not be written.

@@ -6,6 +6,8 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -51,6 +53,7 @@ enum StoreWrite {
 pub struct Store {
     work: Option<SyncSender<StoreWrite>>,
     thread: Option<JoinHandle<()>>,
+    was_refused: Arc<AtomicBool>,
 }
 
 /// A store that has been opened, but not started. Starting the store writes the node's new incarnation number and
@@ -155,11 +158,17 @@ impl UnstartedStore {
         let placements = self.db.placements().map_err(at)?;
         let arrivals = self.db.arrivals().map_err(at)?;
         let (work, inbox) = sync_channel(WORK_MAX);
-        let writer =
-            StoreWriter { db: self.db, opener: self.opener, file: file.clone(), events: Box::new(events) };
+        let was_refused = Arc::new(AtomicBool::new(false));
+        let writer = StoreWriter {
+            db: self.db,
+            opener: self.opener,
+            file: file.clone(),
+            events: Box::new(events),
+            was_refused: Arc::clone(&was_refused),
+        };
         let thread = std::thread::Builder::new().name("hw-store".into()).spawn(move || writer.run(&inbox));
         let thread = thread.map_err(|error| io_error(&file, &error))?;
-        let store = Store { work: Some(work), thread: Some(thread) };
+        let store = Store { work: Some(work), thread: Some(thread), was_refused };
         Ok(OpenedStore { identity, placements, arrivals, store })
     }
 }
@@ -181,6 +190,12 @@ impl Store {
     /// disk is full.
     pub fn keep_cluster(&mut self, identity: Identity) {
         self.send(StoreWrite::Cluster(Box::new(identity)));
+    }
+
+    /// Returns whether a write has found no room since the last call.
+    #[doc(hidden)]
+    pub fn take_refusal(&self) -> bool {
+        self.was_refused.swap(false, Ordering::Relaxed)
     }
 
     fn send(&mut self, work: StoreWrite) {
@@ -209,6 +224,7 @@ struct StoreWriter {
     opener: StoreDbOpener,
     file: PathBuf,
     events: Box<dyn FnMut(StoreEvent) + Send>,
+    was_refused: Arc<AtomicBool>,
 }
 
 /// Why the store's thread ends.
@@ -307,6 +323,7 @@ impl StoreWriter {
     /// Reopens the database, retrying while the disk is full. Work that arrives meanwhile is refused.
     fn reopen(&mut self, inbox: &Receiver<StoreWrite>) -> Result<(), WriterExit> {
         loop {
+            self.was_refused.store(true, Ordering::Relaxed);
             let file = &self.file;
             let error = match self.db.reopen(&mut self.opener).map_err(|failure| failure.at(file)) {
                 Ok(()) => return Ok(()),

@@ -3,12 +3,16 @@
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 
 use serde_json::Value;
 
 use crate::cluster::Fleet;
 use crate::harness::commands::{DAMAGED, REFUSED, ends, run_with};
+use crate::harness::small_disk::{run, small_disk};
 use crate::node::{Home, Node, http_get, wait_for};
+use crate::records::{Producer, batch};
+use crate::wire::{Conn, NONE};
 
 const VALUES: [&str; 3] = ["the-first-record", "the-second-record", "the-third-record"];
 
@@ -22,10 +26,14 @@ fn fill(home: &Home, replicas: usize) {
     ends(home, "cluster wait --timeout 120", 0, "in sync");
 }
 
+fn files_of_logs(home: &Home) -> impl Iterator<Item = PathBuf> {
+    let entries = |folder: PathBuf| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    entries(home.data.join("partitions")).filter(|path| path.is_dir()).flat_map(entries)
+}
+
 /// Flips a bit of `value` in the segment that holds it. A second call undoes that.
 fn flip(home: &Home, value: &str) {
-    let entries = |folder: PathBuf| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    let (rest, mut files) = (&value.as_bytes()[1..], entries(home.data.join("partitions")).flat_map(entries));
+    let (rest, mut files) = (&value.as_bytes()[1..], files_of_logs(home));
     let found = files.find_map(|path| {
         let bytes = fs::read(&path).ok()?;
         let at = bytes.windows(rest.len()).position(|window| window == rest)? - 1;
@@ -116,4 +124,64 @@ fn three_nodes_repair_each_other_and_give_up_only_what_none_has() {
     ends(follower, "log verify", 0, "all is whole");
     ends(follower, "cluster wait --timeout 120", 0, "in sync");
     ends(follower, "topic consume t", 0, &format!("{}\n{}\n", VALUES[0], VALUES[2]));
+}
+
+#[test]
+fn a_repair_waits_only_for_the_disk_of_its_segment_and_says_so() {
+    let (mut fleet, second_home) = (Fleet::new("repair-room", 3), Home::new("repair-room-second"));
+    let disks = small_disk(&fleet.homes[2], 256 << 20).zip(small_disk(&second_home, 128 << 20));
+    let Some((first, second)) = disks else { return };
+    let mut home = fleet.homes.remove(2).data_in(&first.folder);
+    home.change("cores.shard_count", "1");
+    fs::create_dir_all(&home.data).unwrap();
+    std::os::unix::fs::symlink(&second.folder, home.data.join("partitions")).unwrap();
+    let (mut node, _others) = (home.spawn(), fleet.start());
+    node.wait_ready();
+    fill(&home, 3);
+    assert!(node.stop().success());
+    flip(&home, VALUES[1]);
+    first.fill("ballast");
+    second.fill("ballast");
+    let node = home.start();
+    ends(&home, "log verify --node 3 --no-wait", 0, "");
+    let says = |words: &str| run_with(&home, "cluster status", "").1.contains(words).then_some(());
+    wait_for("the damage", || says("offsets 1 to 1"));
+    ends(&home, "cluster status", 0, "waiting for disk space");
+    fs::remove_file(second.folder.join("ballast")).unwrap();
+    wait_for("the repair", || (metric(&home, "damaged_replicas") == 0).then_some(()));
+    ends(&home, "cluster status", 0, "node 3 refuses producers");
+    node.kill();
+    first.unmount();
+    second.unmount();
+}
+
+/// After kill -9, recovery cuts a segment back to its length in the checkpoint, and leaves its index.
+#[test]
+fn an_index_that_is_ahead_of_its_segment_is_no_damage() {
+    let home = Home::new("index-ahead").small_journal();
+    let bytes = batch(1_700_000_000_000, Producer::NOBODY, &[(None, Some(&[7; 100_000]))]);
+    let write_and_stop = |node: Node| {
+        let mut conn = Conn::open(node.client).unwrap();
+        (0..20).for_each(|_| assert_eq!(conn.produce("t", 0, &bytes).unwrap().0, NONE));
+        assert!(node.stop().success());
+    };
+    let (node, earlier) = (home.start(), home.root.join("earlier"));
+    Conn::open(node.client).unwrap().create_topic("t", 1, &[("retention.ms", "-1")]);
+    write_and_stop(node);
+    run(Command::new("cp").arg("-a").args([&home.data, &earlier])).unwrap();
+    write_and_stop(home.start());
+    let is_index = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "index");
+    let index = files_of_logs(&home).find(is_index).unwrap();
+    let mut entries = fs::read(&index).unwrap();
+    fs::remove_dir_all(&home.data).unwrap();
+    fs::rename(earlier, &home.data).unwrap();
+    assert!(entries.len() > fs::read(&index).unwrap().len());
+    for is_damaged in [false, true] {
+        entries[100] ^= u8::from(is_damaged);
+        fs::write(&index, &entries).unwrap();
+        let node = home.start();
+        assert_eq!(Conn::open(node.client).unwrap().read_all("t", 0, 15).len(), 5);
+        assert!(node.stop().success());
+        assert_eq!(fs::read_to_string(&home.log).unwrap().contains("index is damaged"), is_damaged);
+    }
 }

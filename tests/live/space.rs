@@ -6,13 +6,14 @@ use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
 use std::slice::from_ref;
 
 use kafka_protocol::messages::DeleteTopicsRequest;
 
 use crate::cluster::{Fleet, highwater, wait_for_leader};
 use crate::harness::load::{leader_of, wait_in_sync};
-use crate::harness::small_disk::{BTRFS, EXT4, FileSystem, SmallDisk, small_disk};
+use crate::harness::small_disk::{BTRFS, EXT4, FileSystem, SmallDisk, run, small_disk};
 use crate::node::{Home, adopted_files, total, wait_for};
 use crate::records::{Producer, batch};
 use crate::wire::{Conn, NONE, topic_name};
@@ -220,6 +221,83 @@ fn deleting_a_topic_frees_a_disk_that_another_program_has_filled() {
         writer.delete_logs(home);
         wait_for_free_mib(home, 64);
     });
+}
+
+fn wait_for_cause(home: &Home, cause: &str) {
+    let status = || highwater(&["cluster", "status", "--admin", &home.admin.to_string()]).1;
+    wait_for(cause, || status().contains(cause).then_some(()));
+    assert_eq!(total(from_ref(home), "disk_below_floor"), 1);
+    wait_for("the cause in the log", || fs::read_to_string(&home.log).unwrap().contains(cause).then_some(()));
+    assert!(free_mib(home) > 100, "the free space shows nothing");
+}
+
+#[test]
+fn under_a_hidden_quota_a_node_names_it_starts_and_frees_space() {
+    for restarts in [true, false] {
+        let home = Home::new("quota").small_journal().two_shards();
+        let disk = match SmallDisk::mount(&home, 2 << 30, &BTRFS) {
+            Ok(disk) => disk,
+            Err(why) => return writeln!(std::io::stderr(), "SKIPPED, no btrfs: {why}").unwrap(),
+        };
+        let home = home.data_in(&disk.folder);
+        for (words, path) in [
+            ("quota enable", &disk.folder),
+            ("quota rescan -w", &disk.folder),
+            ("subvolume create", &home.data),
+            ("qgroup limit 320M", &home.data),
+        ] {
+            run(Command::new("btrfs").args(words.split(' ')).arg(path)).unwrap();
+        }
+        let mut node = home.start();
+        let mut writer = Writer::new(from_ref(&home), [1], 9);
+        wait_for("a refusal", || (writer.fill(|_| false) == Err(KAFKA_STORAGE_ERROR)).then_some(()));
+        if restarts {
+            node.kill();
+            // The same quota covers this file.
+            disk.fill("data/ballast");
+            writer.leaders.clear();
+            node = home.start();
+        }
+        wait_for_cause(&home, "a disk quota has run out");
+        writer.delete_logs(&home);
+        writer.check_recovery(from_ref(&home));
+        assert!(node.stop().success());
+        disk.unmount();
+    }
+}
+
+#[test]
+fn without_inodes_a_node_names_them_starts_and_frees_space() {
+    const FEW_INODES: FileSystem =
+        FileSystem { mkfs: &["mkfs.ext4", "-q", "-F", "-b", "4096", "-N", "512"], mount_options: "loop" };
+    let home = Home::new("inodes").small_journal().two_shards();
+    let disk = match SmallDisk::mount(&home, 1 << 30, &FEW_INODES) {
+        Ok(disk) => disk,
+        Err(why) => return writeln!(std::io::stderr(), "SKIPPED, no file system of our own: {why}").unwrap(),
+    };
+    let home = home.data_in(&disk.folder);
+    let take_inodes =
+        || (0..).find(|number: &u32| File::create(disk.folder.join(number.to_string())).is_err());
+    let node = home.start();
+    let mut writer = Writer::new(from_ref(&home), [1], 9);
+    wait_for("120 MB of records", || writer.fill(|writer| writer.orders.len() >= 60).ok());
+    node.kill();
+    take_inodes();
+    writer.leaders.clear();
+    let node = home.start();
+    wait_for_cause(&home, "the disk has run out of inodes");
+    writer.delete_logs(&home);
+    writer.check_recovery(from_ref(&home));
+
+    wait_for("a refusal of the running node", || {
+        take_inodes();
+        (writer.order(RECORD_BYTES) == Err(KAFKA_STORAGE_ERROR)).then_some(())
+    });
+    wait_for_cause(&home, "the disk has run out of inodes");
+    (0..100).for_each(|number| fs::remove_file(disk.folder.join(number.to_string())).unwrap());
+    writer.check_recovery(from_ref(&home));
+    assert!(node.stop().success());
+    disk.unmount();
 }
 
 #[test]

@@ -292,7 +292,9 @@ impl SimProducer {
                     Err(_) => self.refused += 1,
                 }
                 self.count(open, result, context.counts);
-                if context.config.space.is_some() && partition == INTERNAL {
+                if context.config.space.as_ref().is_some_and(|run| run.hidden_limit.is_none())
+                    && partition == INTERNAL
+                {
                     let is_full = result == Err(PartitionError::StorageFull);
                     let is_own_doing = is_full && context.counts.disks_filled_by_another == 0;
                     self.internal_refusals = if is_own_doing { self.internal_refusals + 1 } else { 0 };

@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use highwater::control::membership::change::Change;
 use highwater_shards::marks::RareBranch;
 
+use highwater_shards::log::room::Shortage;
+
 use crate::cluster::space::SpaceScenario;
 use crate::cluster::users::{OperatorStep, Plot, UsersScenario};
 use crate::config::{Config, DamageScope};
@@ -132,10 +134,13 @@ fn of_space(space: Option<&SpaceScenario>, counts: &Counts) -> Vec<Switch> {
         space.is_some_and(|run| run.has_deletion && run.fill_bytes.is_none() && !run.has_other_program);
     let has_other_program = space.is_some_and(|run| run.has_other_program);
     let has_retention = space.is_some_and(|run| run.retention_bytes.is_some());
+    let hidden_limit = space.and_then(|run| run.hidden_limit);
     vec![
         Switch::new("shared_files", space.is_some(), counts.files_shared_with_a_survivor),
         Switch::new("floor", reaches_floor, counts.appends_without_space),
         Switch::new("other_program", has_other_program, counts.disks_filled_by_another),
+        Switch::new("hidden_quota", hidden_limit == Some(Shortage::Quota), counts.seconds_over_quota),
+        Switch::new("no_inodes", hidden_limit == Some(Shortage::Inodes), counts.seconds_without_inodes),
         Switch::new("retention", has_retention, counts.records_expired),
     ]
 }

@@ -381,7 +381,7 @@ impl RunTrace {
                 self.partition(*partition);
             }
             DiskOp::ListFolders { op } => self.word("disk list folders", &[op.0]),
-            DiskOp::MeasureSpace { op } => self.word("disk measure space", &[op.0]),
+            DiskOp::MeasureSpace { op, .. } => self.word("disk measure space", &[op.0]),
             DiskOp::CountLinks { op, segment } => self.word("disk count links", &[op.0, segment.base.0]),
         }
     }
@@ -460,7 +460,10 @@ impl RunTrace {
                 result.as_ref().err()
             }
             DiskEvent::SpaceMeasured { op, result } => {
-                self.word("disk space measured", &[op.0, result.unwrap_or(0)]);
+                self.word(
+                    "disk space measured",
+                    &[op.0, result.map_or(0, |rooms| rooms.partitions.free_bytes)],
+                );
                 result.as_ref().err()
             }
             DiskEvent::FoldersListed { op, result } => {

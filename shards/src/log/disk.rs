@@ -24,6 +24,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use super::room::{ByDisk, DiskRoom};
 use crate::ids::{Offset, PartitionId, PartitionIndex, TopicId};
 
 /// Alignment of direct I/O, in bytes: positions and lengths in a journal file are multiples of this.
@@ -390,10 +391,12 @@ pub enum DiskOp {
         /// One of the file's names.
         segment: SegmentName,
     },
-    /// Asks how many bytes are free. If the journal and the partitions are on two disks, the fuller one counts.
+    /// Asks how many bytes are free on the disks of the journal and of the partitions.
     MeasureSpace {
         /// Identifies the operation in its completion event.
         op: OpNo,
+        /// Has a disk tried by creating files of this total size, which are removed again.
+        trial_bytes: ByDisk<Option<u64>>,
     },
 }
 
@@ -497,8 +500,8 @@ pub enum DiskEvent {
     SpaceMeasured {
         /// The number of the completed operation.
         op: OpNo,
-        /// The free bytes.
-        result: Result<u64, DiskError>,
+        /// The room on each disk.
+        result: Result<ByDisk<DiskRoom>, DiskError>,
     },
 }
 
@@ -510,6 +513,18 @@ impl DiskEvent {
             Self::Listed { op, result: Ok(files) }
         } else {
             Self::ListedWithLinks { op, files, linked }
+        }
+    }
+
+    /// Whether the operation has failed for lack of bytes, quota or inodes.
+    pub(super) fn is_refusal(&self) -> bool {
+        match self {
+            Self::Unwritten { .. } => true,
+            Self::Prepared { result, .. }
+            | Self::Written { result, .. }
+            | Self::Synced { result, .. }
+            | Self::Done { result, .. } => *result == Err(DiskError::NoSpace),
+            _ => false,
         }
     }
 

@@ -34,6 +34,8 @@ pub mod precheck;
 mod random;
 pub mod reader;
 mod repair;
+#[doc(hidden)]
+pub mod room;
 pub mod segment;
 pub mod storage;
 mod stored_epochs;

@@ -67,7 +67,7 @@ enum PartitionRole {
 pub struct Partition {
     /// The topic id and index of the partition.
     pub id: PartitionId,
-    node: NodeId,
+    pub(crate) node: NodeId,
     role: PartitionRole,
     partition_epoch: PartitionEpoch,
     config: PartitionConfig,

@@ -21,6 +21,8 @@ pub mod mailbox;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod outside;
 mod permits;
+#[doc(hidden)]
+pub mod room;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod tls;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -401,7 +401,7 @@ pub(super) fn space(figures: &SpaceFigures) -> String {
     const SPACE: [Family<SpaceFigures>; 3] = [
         gauge(
             "disk_below_floor",
-            "1 while the node has too little free disk space, and refuses producers.",
+            "1 while the node has too little disk space, quota or inodes, and refuses producers.",
             |s| u64::from(s.is_below_floor),
         ),
         gauge("disk_dead_bytes", "Bytes of shared files that no log of the node uses any more.", |s| {

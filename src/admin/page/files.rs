@@ -9,7 +9,8 @@ use highwater_shards::log::storage::space::DiskSpace;
 use serde_json::json;
 
 use super::AdminPage;
-use super::query::{FileFigures, PageQuery, SpaceFigures};
+use super::query::{FileFigures, PageQuery, SpaceFigures, SpaceSurvey};
+use crate::metadata::image::Image;
 use crate::runtime::data_dir::{self, EVACUATION_RESERVE, PARTITIONS};
 use crate::runtime::reserve;
 
@@ -21,11 +22,16 @@ impl AdminPage {
         json!({ "nodes": nodes, "missing": missing }).to_string()
     }
 
-    /// Returns the answer to `/cluster/space`: the [`SpaceFigures`] by node.
+    /// Returns the answer to `/cluster/space`.
     pub async fn space_json(&self) -> String {
-        let (nodes, missing) =
-            self.ask_all(&self.local.image(), PageQuery::Space).await.decode::<SpaceFigures>();
-        json!({ "nodes": nodes, "missing": missing }).to_string()
+        json!(self.ask_space(&self.local.image()).await).to_string()
+    }
+
+    pub(super) async fn ask_space(&self, image: &Image) -> SpaceSurvey {
+        let (figures, shortages) =
+            tokio::join!(self.ask_all(image, PageQuery::Space), self.ask_all(image, PageQuery::Shortage));
+        let (nodes, missing) = figures.decode();
+        SpaceSurvey { nodes, missing, shortages: shortages.decode().0 }
     }
 }
 
@@ -44,7 +50,8 @@ pub(super) fn measure_space(root: &Path, space: &DiskSpace) -> SpaceFigures {
         disks: disks.len() as u8,
         used_bytes: disks.values().map(|&(bytes, free)| bytes.saturating_sub(free)).sum(),
         floor_bytes: space.floor_bytes(),
-        is_below_floor: free_bytes.is_some_and(|free| space.is_below_floor(free)),
+        is_below_floor: free_bytes.is_some_and(|free| free < space.floor_bytes())
+            || data_dir::space(&root.join(PARTITIONS)).is_some_and(|(_, free)| space.is_below_floor(free)),
     }
 }
 

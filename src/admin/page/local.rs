@@ -149,6 +149,7 @@ impl LocalQueryHandler {
             PageQuery::Io => return Ok(seal(SCHEMA, &self.io)),
             PageQuery::BootId => return Ok(seal(SCHEMA, &self.boot_id)),
             PageQuery::Space => return Ok(seal(SCHEMA, &self.space().await)),
+            PageQuery::Shortage => return Ok(seal(SCHEMA, &self.space.shortage())),
             PageQuery::Placed => return Ok(seal(SCHEMA, &self.placed().await)),
             PageQuery::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
             PageQuery::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
@@ -206,6 +207,7 @@ impl LocalQueryHandler {
             | PageQuery::Io
             | PageQuery::BootId
             | PageQuery::Space
+            | PageQuery::Shortage
             | PageQuery::Placed
             | PageQuery::Move(_)
             | PageQuery::Handoffs

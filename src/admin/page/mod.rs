@@ -200,6 +200,7 @@ fn time_max(query: &PageQuery) -> Duration {
         | PageQuery::Links
         | PageQuery::Mirrors
         | PageQuery::Space
+        | PageQuery::Shortage
         | PageQuery::Damage
         | PageQuery::SetAside { is_for_page: true } => OVERVIEW_TIME_MAX,
         PageQuery::Move(_) => MOVE_TIME_MAX,

@@ -42,7 +42,7 @@ impl AdminPage {
             self.ask_all(&snapshot.image, PageQuery::Damage),
             self.set_aside(&snapshot.image, true),
             self.ask_all(&snapshot.image, PageQuery::Io),
-            self.ask_all(&snapshot.image, PageQuery::Space),
+            self.ask_space(&snapshot.image),
             self.bucket_problem(&snapshot.image),
             self.mirror_overview(),
             self.critical_hosts(&snapshot),
@@ -51,8 +51,8 @@ impl AdminPage {
         let (this, addresses) = (self.node, self.addresses.clone());
         let json = off_core(move || {
             let survey = damage.survey(&snapshot.image, set_aside);
-            let floor = floor_problem(&space.decode().0, &addresses);
             let [silent, far] = super::problems::links::link_problems(&links);
+            let floor = floor_problem(&space, &addresses);
             render(
                 this,
                 &snapshot,

@@ -1,6 +1,9 @@
 //! The queries that a node sends to other nodes to fill its admin page, and their answers. All rates are per second.
 
-use highwater_shards::ids::{PartitionId, PartitionIndex, ShardId, TopicId};
+use std::collections::BTreeMap;
+
+use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId, TopicId};
+use highwater_shards::log::room::Shortage;
 use highwater_shards::observation::{Replica, Stream, Trace};
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +71,8 @@ pub enum PageQuery {
     MirrorLeftovers,
     /// Requests the node's `NodeLinks`.
     Links,
+    /// Requests an `Option<Shortage>` that says why the node's disk refuses writes.
+    Shortage,
 }
 
 /// The longest of a shard's recent stalls.
@@ -122,6 +127,14 @@ pub struct SpaceFigures {
     pub used_bytes: u64,
     pub floor_bytes: u64,
     pub is_below_floor: bool,
+}
+
+/// What all nodes say of their disk space.
+#[derive(Debug, Default, Serialize)]
+pub struct SpaceSurvey {
+    pub nodes: BTreeMap<NodeId, SpaceFigures>,
+    pub missing: Vec<NodeId>,
+    pub shortages: BTreeMap<NodeId, Option<Shortage>>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

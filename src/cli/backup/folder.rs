@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use crc_fast::{CrcAlgorithm, Digest};
 use highwater_shards::ids::NodeId;
+use highwater_shards::reactor::room::TRIAL_FILE;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -33,7 +34,8 @@ const DATA: &str = "data";
 const FORMAT: u32 = 1;
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
 /// Names that a backup skips. A directory that holds only these names counts as empty.
-const IGNORED: [&str; 5] = [LOCK, "lost+found", EVACUATION_RESERVE, mounts::RECORD, mounts::MARKER];
+const IGNORED: [&str; 6] =
+    [LOCK, TRIAL_FILE, "lost+found", EVACUATION_RESERVE, mounts::RECORD, mounts::MARKER];
 /// Maximum folder depth, which guards against symbolic link loops.
 const DEPTH_MAX: usize = 8;
 const CHUNK_BYTES: usize = 1 << 20;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use highwater_shards::ids::NodeId;
+use highwater_shards::log::room::Shortage;
 use serde::{Deserialize, Serialize};
 
 use crate::output::{Align, TextTable, count, list, or_dash, printable, size};
@@ -108,6 +109,8 @@ pub(super) struct Hosts {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ClusterSpace {
     nodes: BTreeMap<u32, NodeSpace>,
+    #[serde(default)]
+    shortages: BTreeMap<u32, Option<Shortage>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -120,10 +123,16 @@ impl ClusterSpace {
     pub(super) fn render(&self) -> String {
         let below = self.nodes.iter().filter(|(_, space)| space.is_below_floor);
         String::from_iter(below.map(|(id, space)| {
+            let (cause, remedy) = match self.shortages.get(id).copied().flatten() {
+                Some(shortage) => (shortage.to_string(), shortage.remedy()),
+                None => (
+                    format!("its free disk space is below the floor of {}", size(space.floor_bytes)),
+                    Shortage::Bytes.remedy(),
+                ),
+            };
             format!(
-                "node {id} refuses producers: its free disk space is below the floor of {}; delete topics, shorten \
-                 their retention or enlarge the disk (`highwater cluster disk` shows the largest)\n",
-                size(space.floor_bytes)
+                "node {id} refuses producers: {cause}; delete topics, shorten their retention or {remedy} \
+                 (`highwater cluster disk` shows the largest)\n"
             )
         }))
     }

@@ -49,6 +49,9 @@ pub(super) fn silence(node: NodeId, silence: NoReportReason) -> String {
 pub(super) fn advice(finding: &DamageFinding) -> String {
     let others = nodes(&finding.waits_for);
     match finding.next {
+        RepairAdvice::Wait if finding.lacks_room() => {
+            format!("make room for a copy of the segment on the disk of {others}")
+        }
         RepairAdvice::Wait => "wait; if this lasts, read the log of the node".into(),
         RepairAdvice::StartNodes => format!("start {others}, which may have the records"),
         RepairAdvice::UpgradeNodes => format!("upgrade {others}, whose release cannot send the records"),

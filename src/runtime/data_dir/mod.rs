@@ -9,6 +9,7 @@ pub mod mounts;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -234,6 +235,12 @@ pub fn space(folder: &Path) -> Option<(u64, u64)> {
     let disk = rustix::fs::statvfs(folder).ok()?;
     let blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
     Some((blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
+}
+
+/// Returns the device on which `folder` lies, or will lie once it is created.
+#[doc(hidden)]
+pub fn device_of(folder: &Path) -> u64 {
+    folder.ancestors().find_map(|path| path.metadata().ok()).map_or(0, |found| found.dev())
 }
 
 /// Whether a [refusal](DataDir::refusal) leaves the partition logs usable. Those of an unfinished restore are not.

@@ -15,13 +15,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use highwater_shards::log::storage::space::DiskSpace;
+use highwater_shards::reactor::room;
 use highwater_shards::time::Instant;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::{TEND_PAUSE, free_bytes, has_blocks, preallocate, remove_and_wait, write_noise};
+use super::{TEND_PAUSE, free_bytes, has_blocks, is_refusal, preallocate, remove_and_wait, write_noise};
 use crate::data_dir::{EVACUATION_RESERVE, PARTITIONS};
 
-/// A quota can refuse the file for good while space seems to be free. Each refusal is logged.
+/// An error may last, and each one is logged.
 const ERROR_PAUSE: Duration = Duration::from_secs(60);
 
 /// Less free space may not be enough for the metadata's writes at a start.
@@ -38,7 +39,8 @@ impl EvacuationReserve {
     /// Makes the file if there is room and that takes no writing. Releases it if the start has no other room.
     pub fn prepare(data_dir: &Path, space: &DiskSpace) -> Self {
         let file = EvacuationFile::find(data_dir, space);
-        let is_full = free_bytes(data_dir).is_ok_and(|free| free < START_BYTES) && file.folder == data_dir;
+        let is_full = file.folder == data_dir
+            && room::measure(data_dir, Some(START_BYTES)).is_ok_and(|room| room.free_bytes < START_BYTES);
         file.report(if is_full { file.release() } else { file.refill(false) });
         Self { file: Arc::new(file), work: None, due: Instant::ZERO }
     }
@@ -164,8 +166,12 @@ impl EvacuationFile {
     }
 
     fn report(&self, result: io::Result<()>) {
-        self.has_failed.store(result.is_err(), Ordering::Relaxed);
-        if let Err(error) = result {
+        let is_refused = result.as_ref().is_err_and(is_refusal);
+        self.has_failed.store(result.is_err() && !is_refused, Ordering::Relaxed);
+        if is_refused {
+            // The next attempt waits until a trial has found the room.
+            self.space.doubt();
+        } else if let Err(error) = result {
             let path = self.path.display();
             highwater_base::warn!(%error, %path, "cannot make or release the reserve for freeing space on a full disk");
         }

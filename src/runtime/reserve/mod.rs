@@ -5,7 +5,9 @@
 //! later start finds the disk full, it deletes the file to make room.
 //!
 //! A file system that copies on write needs room for every write, even to a preallocated database. There the reserve has
-//! several files: each start releases one, and so does a running node whose metadata log meets the full disk.
+//! several files: each start releases one, and so does a running node whose metadata meets the full disk.
+//!
+//! A trial decides whether the disk is full, since its free space shows neither a quota nor a lack of inodes.
 //!
 //! One more file holds the room that the shards need to free space: see [`evacuation`].
 
@@ -19,7 +21,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use highwater_shards::log::room::Shortage;
 use highwater_shards::log::storage::space::DiskSpace;
+use highwater_shards::reactor::room;
 use highwater_shards::refusals::Feature;
 use highwater_shards::time::Instant;
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -59,31 +63,75 @@ pub struct Reserve {
     work: Option<JoinHandle<()>>,
     due: Instant,
     evacuation: EvacuationReserve,
+    space: DiskSpace,
+    /// When a write of the metadata was last refused, while that counts.
+    refused_at: Option<Instant>,
 }
 
 impl Reserve {
     /// Reserves disk space if enough is free. On a full disk, releases some so that the node can start.
     pub fn prepare(data_dir: &Path, space: &DiskSpace) -> Self {
         let files = ReserveFiles::new(data_dir, file_system_of(data_dir));
-        report(free_bytes(data_dir).and_then(|free| files.on_start(free)));
+        report(room::measure(data_dir, Some(START_FREE_BYTES_MIN)).and_then(|room| {
+            if let Some(shortage) = room.shortage {
+                highwater_base::warn!(path = %data_dir.display(), "disk full: {shortage}; delete a topic or {}", shortage.remedy());
+                space.doubt();
+            }
+            files.on_start(room.free_bytes)
+        }));
         let evacuation = EvacuationReserve::prepare(data_dir, space);
-        Self { files: Arc::new(files), work: None, due: Instant::ZERO, evacuation }
+        Self {
+            files: Arc::new(files),
+            work: None,
+            due: Instant::ZERO,
+            evacuation,
+            space: space.clone(),
+            refused_at: None,
+        }
     }
 
-    /// Releases a file while the metadata log has no room, and replaces missing ones once there is plenty.
-    pub fn tend(&mut self, now: Instant, is_log_full: bool) {
+    /// Releases a file while the metadata has no room, and replaces missing ones once there is plenty.
+    pub fn tend(&mut self, now: Instant, is_metadata_refused: bool) {
         self.evacuation.tend(now);
+        if is_metadata_refused {
+            self.refused_at = Some(now);
+        }
         if self.work.take_if(|work| work.is_finished()).is_some() {
             self.due = now + TEND_PAUSE;
         }
-        let has_work = is_log_full || self.files.needs_refill.load(Ordering::Relaxed);
-        if has_work && self.work.is_none() && now >= self.due {
-            let files = Arc::clone(&self.files);
-            let work =
-                move || report(free_bytes(&files.folder).and_then(|free| files.on_look(free, is_log_full)));
-            self.work = Some(spawn_blocking(work));
+        if self.work.is_some() {
+            return;
+        }
+        if self.refused_at.take_if(|at| *at + TEND_PAUSE <= now).is_some() {
+            self.space.set_metadata_shortage(None);
+        }
+        let may_refill = self.files.needs_refill.load(Ordering::Relaxed) && self.space.shortage().is_none();
+        if (is_metadata_refused || may_refill) && now >= self.due {
+            let (files, space) = (Arc::clone(&self.files), self.space.clone());
+            self.work = Some(spawn_blocking(move || report(look(&files, &space, is_metadata_refused))));
         }
     }
+}
+
+fn look(files: &ReserveFiles, space: &DiskSpace, is_metadata_refused: bool) -> io::Result<()> {
+    let room = room::measure(&files.folder, is_metadata_refused.then_some(BYTES))?;
+    if is_metadata_refused {
+        // The log may have a disk of its own.
+        let of_log = || room::measure(&files.folder.join(crate::raft::FOLDER), Some(BYTES)).ok()?.shortage;
+        let shortage = room.shortage.or_else(of_log).unwrap_or(Shortage::Bytes);
+        if space.shortage() < Some(shortage) {
+            highwater_base::error!(
+                "disk full: the metadata cannot be written, because {shortage}; {}",
+                shortage.remedy()
+            );
+        }
+        space.set_metadata_shortage(Some(shortage));
+    }
+    files.on_look(room.free_bytes, is_metadata_refused)
+}
+
+fn is_refusal(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// The node goes on without a reserve.
@@ -119,14 +167,15 @@ impl ReserveFiles {
         Ok(())
     }
 
-    fn on_look(&self, free: u64, is_log_full: bool) -> io::Result<()> {
-        if is_log_full && free < BYTES {
+    fn on_look(&self, free: u64, is_metadata_refused: bool) -> io::Result<()> {
+        if is_metadata_refused && free < BYTES {
             self.release(&self.paths[1..])?;
         }
-        self.refill(free, REFILL_FREE_BYTES_MIN)
+        self.refill(if is_metadata_refused { 0 } else { free }, REFILL_FREE_BYTES_MIN)
     }
 
-    /// Creates the missing files as long as `free_min` bytes are free. After an error, only a start tries again.
+    /// Creates the missing files as long as `free_min` bytes are free and the disk takes them. After another error,
+    /// only a start tries again.
     fn refill(&self, mut free: u64, free_min: u64) -> io::Result<()> {
         self.needs_refill.store(false, Ordering::Relaxed);
         for path in self.paths.iter().filter(|path| !holds_space(path)) {
@@ -134,9 +183,11 @@ impl ReserveFiles {
                 self.needs_refill.store(true, Ordering::Relaxed);
                 break;
             }
-            if let Err(error) = fill(File::create(path)?) {
-                fs::remove_file(path)?;
-                return Err(error);
+            if let Err(error) = File::create(path).and_then(fill) {
+                // The file may not have been created.
+                let _ = fs::remove_file(path);
+                self.needs_refill.store(is_refusal(&error), Ordering::Relaxed);
+                return if is_refusal(&error) { Ok(()) } else { Err(error) };
             }
             free -= BYTES;
         }

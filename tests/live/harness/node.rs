@@ -408,6 +408,7 @@ pub fn adopted_files(home: &Home) -> Vec<PathBuf> {
     let list = |folder: PathBuf| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let is_adopted = |name: &str| name.contains("-j") && name.ends_with(".log");
     list(home.data.join("partitions"))
+        .filter(|path| path.is_dir())
         .flat_map(list)
         .filter(|path| is_adopted(&path.file_name().unwrap().to_string_lossy()))
         .collect()

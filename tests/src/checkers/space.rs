@@ -2,6 +2,7 @@
 //!
 //! - A node's own writes leave room for internal topics and for the work that frees space.
 //! - An evacuation copies at most one journal file's worth before it frees what it has copied.
+//! - A node whose disk keeps refusing writes counts as full and names the cause, whatever free space is reported.
 //! - After a deletion the space returns, and producers go on.
 //! - At rest, a node's dead bytes are at most a quarter of its live ones, and the node knows them.
 
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::log::disk::SegmentName;
+use highwater_shards::log::room::Shortage;
 
 use super::{CheckResult, broken};
 use crate::disk::SegmentFile;
@@ -18,6 +20,7 @@ use crate::sent_batches::SentBatches;
 
 pub const ROOM: &str = "room";
 pub const BUDGET: &str = "budget";
+pub const REFUSAL: &str = "refusal";
 pub const FREEING: &str = "freeing";
 pub const DEAD_BYTES: &str = "dead bytes";
 
@@ -27,6 +30,8 @@ pub const REST_MIN: Duration = Duration::from_secs(12);
 pub const REST_MAX: Duration = Duration::from_secs(100);
 /// An internal topic may be refused this often in a row, while a checkpoint releases a journal file.
 const INTERNAL_REFUSALS_MAX: u32 = 10;
+/// A node may take this many seconds of refusals to name their cause.
+const UNNAMED_SECONDS_MAX: u32 = 2;
 
 /// The bytes in the files of a node's segments.
 #[derive(Clone, Copy, Debug, Default)]
@@ -137,6 +142,17 @@ pub fn check_budget(
 pub fn check_internal(partition: PartitionId, refusals: u32) -> CheckResult {
     if refusals > INTERNAL_REFUSALS_MAX {
         return Err(broken(ROOM, format!("the internal {partition} had no space {refusals} times in a row")));
+    }
+    Ok(())
+}
+
+/// Checks for how many seconds in a row a hidden limit has refused a node that did not count as full because of it.
+pub fn check_refusal(node: NodeId, limit: Shortage, unnamed_seconds: u32) -> CheckResult {
+    if unnamed_seconds > UNNAMED_SECONDS_MAX {
+        return Err(broken(
+            REFUSAL,
+            format!("node {node} has not said for {unnamed_seconds} s that {limit}"),
+        ));
     }
     Ok(())
 }

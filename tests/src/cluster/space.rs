@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use highwater_shards::ids::{PartitionId, PartitionIndex, TopicId};
 use highwater_shards::log::disk::SECTOR;
+use highwater_shards::log::room::Shortage;
 use highwater_shards::log::storage::StorageConfig;
 use highwater_shards::mail::{Durability, LogConfig};
 
@@ -36,6 +37,9 @@ pub struct SpaceScenario {
     pub deletion_delay: Duration,
     /// Whether another program takes all free space, from when the deletion is due until it has removed its folders.
     pub has_other_program: bool,
+    /// A limit that the free space does not show. A quota takes the place of the disk's size. The free inodes are taken
+    /// from when the deletion is due until the faults end.
+    pub hidden_limit: Option<Shortage>,
     /// The limit of all partitions, since only logs with the same retention share files.
     pub retention_bytes: Option<u64>,
     /// The partitions that get bulk. Each is listed once for each share of the batches.
@@ -55,6 +59,11 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
         2 | 4 => (None, false, true),
         _ => (Some(r.range(30..90)), false, r.chance(300)),
     };
+    let hidden_limit = match number / 5 % 5 {
+        2 | 3 => Some(Shortage::Quota),
+        4 => Some(Shortage::Inodes),
+        _ => None,
+    };
     let hot = if has_deletion { 9 } else { r.range(6..10) as usize };
     let large = if has_retention || r.flip() { [hot, 2, 2, 1] } else { [4, 4, 3, 3] };
     // Without a deletion, all six partitions have to fit.
@@ -69,8 +78,10 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
         disk_bytes,
         has_deletion,
         fill_bytes: fill_percent.map(|percent: u64| disk_bytes * percent / 100),
-        deletion_delay: ms(r.range(1000..3000)),
+        // The checker of refusals needs some seconds of them.
+        deletion_delay: ms(r.range(1000..3000) + hidden_limit.map_or(0, |_| 3000)),
         has_other_program,
+        hidden_limit,
         retention_bytes: has_retention.then(|| disk_bytes / r.range(retentions_per_disk)),
         shares,
     };

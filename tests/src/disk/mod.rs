@@ -19,6 +19,7 @@ use highwater_shards::log::disk::{
 use crate::rng::Rng;
 use crate::world::Counts;
 use highwater_shards::log::precheck;
+use highwater_shards::log::room::ByDisk;
 
 mod aside;
 mod caps;
@@ -36,7 +37,7 @@ pub use caps::{CapBuckets, DiskCaps};
 use crash_odds::CrashOdds;
 use folders::{Inode, SimFolders, partition_of};
 use sectors::{SectorFile, SharedSectorFile, sector};
-pub use size::SegmentFile;
+pub use size::{HiddenLimits, SegmentFile};
 
 /// How long the disk's operations usually take in one run.
 #[derive(Clone, Debug)]
@@ -167,7 +168,9 @@ enum SimDiskOp {
         partition: PartitionId,
     },
     ListFolders,
-    MeasureSpace,
+    MeasureSpace(ByDisk<Option<u64>>),
+    /// A put whose file could not be created.
+    RefusedPut,
 }
 
 #[derive(Debug)]
@@ -180,6 +183,7 @@ pub struct SimDisk {
     free_bytes: Option<u64>,
     /// Whether a segment, an index or a checkpoint has ever exceeded `free_bytes`.
     pub has_run_out: bool,
+    pub hidden: HiddenLimits,
     /// The file and the position of the last write to the journal in this incarnation.
     last_write: Option<(FileNo, u64)>,
     journals: BTreeMap<FileNo, SharedSectorFile>,
@@ -213,6 +217,7 @@ impl SimDisk {
             counts: Counts::default(),
             free_bytes: None,
             has_run_out: false,
+            hidden: HiddenLimits::default(),
             last_write: None,
             journals: BTreeMap::new(),
             adopted: BTreeSet::new(),
@@ -261,7 +266,7 @@ impl SimDisk {
             | DiskOp::Load { op, .. }
             | DiskOp::ListFolder { op, .. }
             | DiskOp::CountLinks { op, .. }
-            | DiskOp::MeasureSpace { op }
+            | DiskOp::MeasureSpace { op, .. }
             | DiskOp::ListFolders { op } => (*op, read.clone()),
             DiskOp::Prepare { op, .. } => (*op, self.config.prepare.clone()),
         };
@@ -358,7 +363,7 @@ impl SimDisk {
             DiskOp::ListFolder { partition, .. } => SimDiskOp::ListFolder { partition },
             DiskOp::ListFolders { .. } => SimDiskOp::ListFolders,
             DiskOp::CountLinks { segment, .. } => SimDiskOp::CountLinks(segment),
-            DiskOp::MeasureSpace { .. } => SimDiskOp::MeasureSpace,
+            DiskOp::MeasureSpace { trial_bytes, .. } => SimDiskOp::MeasureSpace(trial_bytes),
         };
         self.in_flight.insert(no, flying);
         let factor = self.faults.slow.max(1);
@@ -433,6 +438,9 @@ impl SimDisk {
         let len = parts.iter().map(Bytes::len).sum();
         let position = usize::try_from(position).map_err(|_| format!("{file}: a put at {position}"))?;
         let end = position.checked_add(len).ok_or_else(|| format!("{file}: a put at {position}"))?;
+        if self.folders.find(file).is_none() && self.hidden.take_inode().is_err() {
+            return Ok(SimDiskOp::RefusedPut);
+        }
         self.changes += 1;
         let inode = self.folders.make(file, partition, self.changes);
         for flying in self.in_flight.values() {
@@ -625,8 +633,9 @@ impl SimDisk {
                 let result = self.read_works().map(|()| self.folders.partitions());
                 DiskEvent::FoldersListed { op, result }
             }
-            SimDiskOp::MeasureSpace => {
-                DiskEvent::SpaceMeasured { op, result: Ok(self.free_bytes.unwrap_or(u64::MAX)) }
+            SimDiskOp::RefusedPut => DiskEvent::Written { op, result: Err(DiskError::NoSpace) },
+            SimDiskOp::MeasureSpace(trial_bytes) => {
+                DiskEvent::SpaceMeasured { op, result: Ok(trial_bytes.map(|bytes| self.measure(bytes))) }
             }
         }
     }

@@ -208,6 +208,9 @@ counts! {
     files_shared_with_a_survivor,
     appends_without_space,
     disks_filled_by_another,
+    /// Seconds in which a node has named a hidden quota, or a lack of inodes.
+    seconds_over_quota,
+    seconds_without_inodes,
     /// Records that retention removed before the deletion of the large topic.
     records_expired,
 }

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::log::disk::SegmentName;
+use highwater_shards::log::room::Shortage;
 use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::time::Instant;
 
 use super::nodes::SimNode;
 use super::{ControlFault, SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
-use crate::checkers::CheckResult;
 use crate::checkers::space::{self, REST_MAX, REST_MIN, SegmentBytes};
+use crate::checkers::{CheckResult, Violation};
 use crate::cluster::space::{LARGE, SURVIVOR, SpaceScenario};
-use crate::disk::{SegmentFile, SimDisk};
+use crate::disk::{HiddenLimits, SegmentFile, SimDisk};
 use crate::judge::Judge;
 use crate::net::node_id;
 
@@ -32,8 +33,14 @@ pub(super) enum SpaceStage {
 }
 
 /// A node's disk that has a size.
+#[derive(Default)]
 pub(super) struct Volume {
     bytes: u64,
+    is_quota: bool,
+    /// The most files that the node can have, with its reserve.
+    inodes: Option<usize>,
+    /// The steps in a row in which a hidden limit has refused this incarnation, and it has not said so.
+    unnamed_steps: u32,
     /// What the other program has taken.
     foreign_bytes: u64,
     /// Whether the other program also takes the space that becomes free.
@@ -45,16 +52,37 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    pub fn new(bytes: u64) -> Self {
-        Self { bytes, foreign_bytes: 0, is_program_writing: false, reserve_bytes: 0, space: None }
+    pub fn new(run: &SpaceScenario) -> Self {
+        Self { bytes: run.disk_bytes, is_quota: run.hidden_limit == Some(Shortage::Quota), ..Self::default() }
     }
 }
 
 impl<B: SimNodeBuilder> SimNode<B> {
     fn free_bytes(&self) -> Option<u64> {
         let volume = self.volume.as_ref()?;
-        let used = SimDisk::used_bytes(self.hosts.iter().map(|host| &host.disk));
+        let (used, _) = SimDisk::bytes_and_files(self.hosts.iter().map(|host| &host.disk));
         Some(volume.bytes.saturating_sub(used + volume.foreign_bytes + volume.reserve_bytes))
+    }
+
+    fn used_inodes(&self) -> usize {
+        let has_reserve = self.volume.as_ref().is_some_and(|volume| volume.reserve_bytes > 0);
+        SimDisk::bytes_and_files(self.hosts.iter().map(|host| &host.disk)).1 + usize::from(has_reserve)
+    }
+
+    fn free_inodes(&self) -> Option<usize> {
+        Some(self.volume.as_ref()?.inodes?.saturating_sub(self.used_inodes()))
+    }
+
+    /// Checks that the node names the limit that has refused it since the last step. Returns what it names.
+    fn check_refusal(&mut self, node: NodeId) -> Result<Option<Shortage>, Violation> {
+        let refusal = self.hosts.iter_mut().filter_map(|host| host.disk.hidden.refusal.take()).max();
+        let Some(Volume { unnamed_steps, space: Some(shared), .. }) = &mut self.volume else {
+            return Ok(None);
+        };
+        let named = shared.shortage().filter(|_| shared.is_below_floor(HiddenLimits::REPORTED_BYTES));
+        *unnamed_steps = if refusal.is_some() && refusal != named { *unnamed_steps + 1 } else { 0 };
+        refusal.map_or(Ok(()), |limit| space::check_refusal(node, limit, *unnamed_steps))?;
+        Ok(named)
     }
 
     fn segment_sizes(&self) -> impl Iterator<Item = (SegmentName, u64)> {
@@ -82,29 +110,46 @@ impl<B: SimNodeBuilder> SimNode<B> {
 
     /// Tells a shard's disk what the whole node has left, before the disk carries out operations.
     pub fn share_free_bytes(&mut self, shard: usize) {
-        if let Some(free) = self.free_bytes() {
-            self.with_folders(shard).disk.set_free_bytes(free);
-        }
+        let (Some(free), Some(Volume { is_quota, .. })) = (self.free_bytes(), &self.volume) else { return };
+        let (is_quota, free_inodes) = (*is_quota, self.free_inodes());
+        let trial = self.hosts.iter().find_map(|host| host.disk.trial_bytes()).filter(|_| is_quota);
+        let trial_bytes = trial.unwrap_or(0).min(free);
+        let disk = &mut self.with_folders(shard).disk;
+        disk.hidden = HiddenLimits { is_quota, trial_bytes, free_inodes, ..disk.hidden };
+        disk.set_free_bytes(free - trial_bytes);
     }
 
     /// Returns what the shards of a new incarnation share, if the disk has a size.
     pub fn start_space(&mut self, shards: u16, file_bytes: u64) -> Option<DiskSpace> {
+        let (free, lacks_inodes) = (self.free_bytes()?, self.free_inodes() == Some(0));
         let volume = self.volume.as_mut()?;
+        volume.unnamed_steps = 0;
         let space = DiskSpace::new(shards, file_bytes, Some(volume.bytes), None);
         if volume.space.replace(space.clone()).is_none() {
             volume.reserve_bytes = space.reserve_bytes();
         }
         space.set_reserve_held(volume.reserve_bytes > 0);
+        // A real node makes a small trial when it starts.
+        if lacks_inodes || (volume.is_quota && free < 2 * file_bytes) {
+            space.doubt();
+        }
         Some(space)
     }
 
     /// Releases the reserve or makes it again, as a running node does.
     fn tend_reserve(&mut self, free: u64) {
-        let Some(Volume { reserve_bytes, space: Some(space), .. }) = &mut self.volume else { return };
+        let lacks_inodes = self.free_inodes() == Some(0);
+        let Some(Volume { reserve_bytes, is_quota, space: Some(space), .. }) = &mut self.volume else {
+            return;
+        };
+        let reported = if *is_quota { HiddenLimits::REPORTED_BYTES } else { free };
         if *reserve_bytes > 0 && space.wants_reserve() {
             space.set_reserve_held(false);
             *reserve_bytes = 0;
-        } else if *reserve_bytes == 0 && space.may_refill_reserve(free) && free >= space.reserve_bytes() {
+        } else if *reserve_bytes == 0 && space.may_refill_reserve(reported) {
+            if lacks_inodes || free < space.reserve_bytes() {
+                return space.doubt();
+            }
             *reserve_bytes = space.reserve_bytes();
             space.set_reserve_held(true);
         }
@@ -126,7 +171,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             if self.net.node(at).up {
                 node.tend_reserve(free);
             }
-            if self.counts.disks_filled_by_another == 0 {
+            let named = node.check_refusal(node_id(at))?;
+            self.counts.seconds_over_quota += u64::from(named == Some(Shortage::Quota));
+            self.counts.seconds_without_inodes += u64::from(named == Some(Shortage::Inodes));
+            if let Some(volume) = node.volume.as_mut().filter(|_| self.phase != WorldPhase::Faults) {
+                volume.inodes = None;
+            }
+            if self.counts.disks_filled_by_another == 0 && run.hidden_limit.is_none() {
                 space::check_room(node_id(at), node.hosts.iter().any(|host| host.disk.has_run_out))?;
             }
         }
@@ -137,7 +188,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 let is_filled = run.fill_bytes.is_some_and(|fill| used_max >= fill);
                 if is_filled || is_late || self.counts.appends_without_space > 0 {
                     self.run_other_program(&run);
-                    self.space_stage = SpaceStage::DeletingAt(self.now + run.deletion_delay);
+                    self.take_inodes(&run);
+                    self.space_stage = SpaceStage::DeletingAt(
+                        (self.now + run.deletion_delay).min(Instant::ZERO + self.config.duration + STEP),
+                    );
                 }
             }
             SpaceStage::DeletingAt(at) if at <= self.now => {
@@ -159,6 +213,14 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             SpaceStage::DeletingAt(_) | SpaceStage::Freeing | SpaceStage::Done => {}
         }
         Ok(())
+    }
+
+    /// Takes all free inodes in a run that lacks them.
+    fn take_inodes(&mut self, run: &SpaceScenario) {
+        for node in self.nodes.iter_mut().filter(|_| run.hidden_limit == Some(Shortage::Inodes)) {
+            let used = node.used_inodes();
+            node.volume.as_mut().expect("each disk has a size").inodes = Some(used);
+        }
     }
 
     /// Takes all free space for good. An emptier disk is spared, since the deletion might not free enough of it.

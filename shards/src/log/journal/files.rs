@@ -399,8 +399,12 @@ impl JournalFiles {
             (Err(error), _) => {
                 tracing::error!(%file, %error, "cannot create journal file; retrying every second");
                 // After a failed rename, the file may have its old name or the new one.
-                if matches!(method, CreationMethod::Recycle(_)) {
+                if let CreationMethod::Recycle(from) = method {
                     self.unusable.insert(file, ());
+                    // A quota can refuse a rename. Removing the old file then makes the room for the new one.
+                    if error == DiskError::NoSpace {
+                        self.spares.insert(from, UNUSABLE);
+                    }
                 }
                 self.create_retry_at = Some(now + CREATE_RETRY_DELAY);
             }

@@ -351,6 +351,16 @@ impl Journal {
         self.writer.as_ref().is_some_and(|writer| writer.cannot_grow())
     }
 
+    /// Whether a write has found no room, and waits to be repeated.
+    pub(super) fn is_write_refused(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.is_write_refused())
+    }
+
+    /// Whether a note is not flushed yet, or was refused behind entries that are not.
+    pub(super) fn has_waiting_note(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.has_waiting_note())
+    }
+
     /// Returns the next journal file that has become full, with the position of each write in the file.
     ///
     /// These positions are tracked only in memory. A file whose first write happened before the last restart is

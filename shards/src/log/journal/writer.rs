@@ -120,6 +120,8 @@ pub(super) struct JournalWriter {
     /// Sequence number of the newest journal write whose flush was requested. `self.group` never exceeds it.
     /// `self.flushed` may, because a sync also covers later writes that have completed.
     wanted: u64,
+    /// Sequence number of the newest chunk when a note was last appended or refused.
+    noted: u64,
     unflushed_bytes: usize,
     over_backlog: bool,
     refused_as_full: bool,
@@ -169,6 +171,7 @@ impl JournalWriter {
             flushed,
             group: None,
             wanted: flushed,
+            noted: flushed,
             unflushed_bytes: 0,
             over_backlog: false,
             refused_as_full: false,
@@ -214,7 +217,9 @@ impl JournalWriter {
         note: Note,
         urgency: Urgency,
     ) -> Result<AppendedNote, AppendRefused> {
-        let before = self.open_for(now, NOTE_BYTES, 0)?;
+        let opened = self.open_for(now, NOTE_BYTES, 0);
+        self.noted = self.sequence - 1;
+        let before = opened?;
         let block = self.blocks.current();
         let crc = put_note(block, before, partition, note);
         let entry = block.split().freeze();
@@ -834,6 +839,14 @@ impl JournalWriter {
 
     pub fn lacks_space(&self) -> bool {
         self.disk_full_retry_at.is_some() || self.cannot_grow()
+    }
+
+    pub fn is_write_refused(&self) -> bool {
+        self.disk_full_retry_at.is_some()
+    }
+
+    pub fn has_waiting_note(&self) -> bool {
+        self.noted > self.flushed
     }
 
     pub fn cannot_grow(&self) -> bool {

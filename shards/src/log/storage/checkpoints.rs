@@ -68,7 +68,8 @@ pub(super) struct Checkpointer {
     omits_removed: bool,
     /// The journal's size in bytes at the moment when the last checkpoint completed.
     journal_bytes_at_last: u64,
-    /// The journal's flush position at the start of the latest checkpoint, as a write sequence number.
+    /// The journal's flush position at the start of the latest checkpoint, as a write sequence number. It is 0 after a
+    /// partial checkpoint, because another one can release more even if nothing is flushed.
     flushed_at_last: u64,
     /// When the last checkpoint was completed.
     ended: Instant,
@@ -546,7 +547,7 @@ impl Checkpointer {
         agenda.obsolete.on_checkpoint_failed(core.now);
         self.retry_at = core.now + NO_SPACE_RETRY;
         if agenda.obsolete.awaits_checkpoint() {
-            core.space.want_reserve(0);
+            core.space.want_reserve_for_journal();
         }
         // The next checkpoint is due as soon as the disk has room.
         self.journal_bytes_at_last = 0;
@@ -573,7 +574,9 @@ impl Checkpointer {
             Err(error) => return core.fail(FatalReason::CheckpointFailed { error }),
         }
         core.counts.checkpoints += 1;
-        if !self.is_partial {
+        if self.is_partial {
+            self.flushed_at_last = 0;
+        } else {
             agenda.checkpoint.on_completed();
         }
         self.is_clean = self.is_last;

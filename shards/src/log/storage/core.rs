@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::disk_queue::{DiskQueue, StorageOp};
 use super::log::{PartitionLog, StrayFiles};
-use super::space::SpaceLevel;
 use super::space_gauge::SpaceGauge;
 use super::table::LogTable;
 use super::{RecoverySource, StorageConfig, StorageEvent};
@@ -217,7 +216,7 @@ impl StorageCore {
 
     /// Whether a write has just failed, or the little room that is left is kept for evacuation and checkpoints.
     pub fn is_disk_full(&self) -> bool {
-        self.no_space_until.is_some() || self.space.level() == SpaceLevel::Exhausted
+        self.no_space_until.is_some() || self.space.is_exhausted()
     }
 
     /// Whether batches stay in the journal for lack of space.
@@ -249,7 +248,9 @@ impl StorageCore {
     /// On a full disk, any freed space must go to the journal first. Without a new file, the journal cannot recycle its
     /// old files and would refuse appends forever.
     pub fn journal_comes_first(&self) -> bool {
-        self.is_serving() && self.journal.as_ref().is_some_and(|journal| journal.cannot_grow())
+        self.is_serving()
+            && !self.space.has_two_disks()
+            && self.journal.as_ref().is_some_and(|journal| journal.cannot_grow())
     }
 
     /// Flushes what has been appended without waiting for the flush interval.

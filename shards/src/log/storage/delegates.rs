@@ -389,6 +389,12 @@ impl Storage {
         self.rewrite_segment(slot, at..Offset(u64::MAX), false)
     }
 
+    /// Whether the repair of the log's first hole has to wait for disk space.
+    pub(crate) fn lacks_room_to_repair(&self, slot: Slot) -> bool {
+        let hole = self.damages.of(slot).and_then(|damage| damage.holes.first());
+        hole.is_some_and(|hole| !rewrites::has_room(&self.core, slot, hole.start))
+    }
+
     fn rewrite_segment(&mut self, slot: Slot, range: Range<Offset>, keeps: bool) -> bool {
         self.agenda.evacuator.give_way(&self.core);
         if !rewrites::has_room(&self.core, slot, range.start) {

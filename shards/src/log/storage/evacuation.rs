@@ -227,6 +227,10 @@ impl Evacuator {
         damage_of: impl Fn(Slot) -> Option<&'a Damage>,
     ) -> Option<(Slot, SegmentName)> {
         self.due(core).filter(|&at| at <= core.now)?;
+        if self.round.is_some() && core.space.is_in_trial() {
+            self.at = core.now + BUSY_PAUSE / 2;
+            return None;
+        }
         self.at = core.now + STEP_PAUSE;
         let mut round = self.round.take().unwrap_or_else(|| {
             (self.is_round_wanted, self.surveyed) = (false, segments_of(core));

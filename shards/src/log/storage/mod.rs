@@ -68,6 +68,7 @@ mod compaction_schedule;
 mod core;
 mod damage;
 mod delegates;
+mod disk_account;
 mod disk_queue;
 mod evacuation;
 mod handoff;
@@ -217,7 +218,7 @@ impl Storage {
     /// Makes the storage measure the disk's free space, and keep room for freeing. Call this before the first disk
     /// operation.
     pub(crate) fn set_space(&mut self, space: &DiskSpace) {
-        self.core.space = SpaceGauge::new(space.clone());
+        self.core.space = SpaceGauge::new(space.clone(), self.core.config.journal.shard);
     }
 
     /// Call this before the first disk operation.

@@ -70,12 +70,14 @@ fn replaceable_range(
     start..kept.map_or(log.moved.end, |segment| segment.base).min(hole.end).max(range.end)
 }
 
-/// Whether the disk has room above its floor for a second copy of the segment with the offset `at`.
+/// Whether the partitions' disk has room above its floor for a second copy of the segment with the offset `at`.
 pub(super) fn has_room(core: &StorageCore, slot: Slot, at: Offset) -> bool {
     let segments = core.logs.live(slot).map_or(&[][..], |log| &log.segments);
     let old =
         segments.get(segments.partition_point(|segment| segment.end <= at)).filter(|old| old.base <= at);
-    !core.is_disk_full() && core.space.has_room_above_floor(old.map_or(0, |old| old.bytes))
+    // A checkpoint that the journal's disk refuses causes a pause too.
+    let is_paused = core.is_disk_full() && !core.space.has_two_disks();
+    !is_paused && core.space.has_room_above_floor(old.map_or(0, |old| old.bytes))
 }
 
 impl Rewriter {

@@ -11,7 +11,6 @@ use super::index::IndexState;
 use super::log::PendingNote;
 use super::recovery::{RecoveryOutcome, StorageRecovery};
 use super::retention::NewStart;
-use super::space::SpaceLevel;
 use super::task::{FileChangeEffect, LogTask};
 use super::writes::{MoveLimits, PUT_BYTES_MAX};
 use super::{RecoverySource, RepairEvent, ReplicationStateSource, Storage, StorageEvent, compaction, mover};
@@ -20,6 +19,7 @@ use crate::log::adopted::AdoptedReadStep;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, OpNo};
 use crate::log::journal::{AppendRefused, JournalEvent, OPS_FROM, RecoveryReport};
 use crate::log::reader::WindowContent;
+use crate::log::room::{ByDisk, DiskRoom};
 use crate::log::{FatalReason, Note, Slot};
 use crate::time::{Instant, earliest};
 
@@ -36,7 +36,7 @@ impl Storage {
         if self.core.is_over() {
             return;
         }
-        self.core.space.on_completed(event.op());
+        self.core.space.on_completed(&event);
         let checked_len =
             self.core.io.checked.take().filter(|(op, _)| *op == event.op()).map_or(0, |(_, len)| len);
         let event = match self.core.io.translate_back(event, checked_len, self.core.wall_ms()) {
@@ -117,7 +117,8 @@ impl Storage {
         }
         self.pump();
         if self.core.space.poll_measurement(now, self.backlog.unmoved_bytes()) {
-            self.core.issue(StorageOp::MeasureSpace, |op| DiskOp::MeasureSpace { op });
+            let trial_bytes = self.core.space.begin_trials(self.rewriter.slot().is_some());
+            self.core.issue(StorageOp::MeasureSpace, |op| DiskOp::MeasureSpace { op, trial_bytes });
         }
         if let Some(op) = self.core.io.pop() {
             return Some(op);
@@ -149,13 +150,15 @@ impl Storage {
         let is_vital = self.core.is_stopping() || !self.removals.unjournaled_drops().is_empty();
         let is_moving = self.agenda.moves.tasks_in_flight() > 0;
         let journal = self.core.journal.as_mut()?;
+        // A write that was refused needs the room before any new file does.
+        let is_vital = is_vital && !journal.is_write_refused();
         journal.pause_replay(is_behind && is_moving);
         loop {
             let next = journal.poll_op(now)?;
             let (DiskOp::Prepare { op, size, .. } | DiskOp::Allocate { op, size, .. }) = next else {
                 return Some(next);
             };
-            if is_vital || journal.stats().files < 2 || self.core.space.has_room_for(size) {
+            if is_vital || journal.stats().files < 2 || self.core.space.has_room_for(size).journal {
                 return Some(self.core.space.count(next));
             }
             self.core.space.measure_soon();
@@ -163,9 +166,9 @@ impl Storage {
         }
     }
 
-    fn on_space_measured(&mut self, result: Result<u64, DiskError>) {
+    fn on_space_measured(&mut self, result: Result<ByDisk<DiskRoom>, DiskError>) {
         let Self { core, agenda, scrubber, .. } = self;
-        let has_changed = core.space.on_measured(result);
+        let has_changed = core.space.on_measured(core.now, result);
         if !core.is_serving() {
             return;
         }
@@ -173,13 +176,17 @@ impl Storage {
         if core.space.is_tight() {
             agenda.obsolete.hurry(core.now);
         }
-        if core.journal_comes_first() && !self.removals.unjournaled_drops().is_empty() {
-            core.space.want_reserve(0);
+        let journal = core.journal.as_ref().expect("the storage is running");
+        let lacks_file = journal.cannot_grow() && !self.removals.unjournaled_drops().is_empty();
+        // A refused write holds up the notes behind it, and takes the room that the node releases for the metadata.
+        let is_awaited = journal.has_waiting_note() || core.space.is_metadata_refused();
+        if lacks_file || (journal.is_write_refused() && is_awaited) {
+            core.space.want_reserve_for_journal();
         }
         if has_changed {
             agenda.moves.unpark(core);
         }
-        if has_changed && core.space.level() == SpaceLevel::Exhausted {
+        if has_changed && core.space.is_exhausted() {
             self.compactor.give_up(core, agenda, scrubber);
             self.rewriter.cancel_repair(core);
         }
@@ -479,7 +486,7 @@ impl Storage {
             return mover::begin_load_index(&mut self.core, &mut self.agenda, slot);
         }
         if self.core.is_running()
-            && !self.core.space.has_room_for(log.tail.unmoved_bytes().min(PUT_BYTES_MAX))
+            && !self.core.space.has_room_for(log.tail.unmoved_bytes().min(PUT_BYTES_MAX)).partitions
         {
             self.core.on_no_space(&partition);
             self.agenda.moves.park(&mut self.core, slot);

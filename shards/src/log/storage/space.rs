@@ -1,4 +1,4 @@
-//! What the shards of a node share about the free space of its disk. Each shard measures it for itself (`space_gauge.rs`).
+//! What the shards of a node share about the free space of its disks. Each shard measures it for itself (`space_gauge.rs`).
 //!
 //! ```text
 //! ample        everything runs
@@ -6,6 +6,8 @@
 //! below floor  producers, mirrors, repairs and catch-up wait; deletions and internal topics go on
 //! exhausted    moves and compaction wait too; only evacuation and checkpoints write
 //! ```
+//!
+//! Each disk has its own level. One that refuses writes is below the floor, whatever it reports (`disk_account.rs`).
 //!
 //! Another program can take all of that room. So the node also keeps a *reserve*, a file that it removes when an
 //! evacuation has no room.
@@ -17,6 +19,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
+use super::disk_account::{DiskAccount, SharedShortage};
+use crate::log::room::Shortage;
+
+/// The index of the partitions' disk, which also has the reserve.
+pub(super) const PARTITIONS: usize = 0;
 /// The room that is left to checkpoints and the metadata.
 const SLACK_BYTES_MAX: u64 = 4 << 20;
 
@@ -42,17 +49,16 @@ pub(super) struct SharedSpace {
     pub slack_bytes: u64,
     /// The size of each shard's largest adopted file.
     pub largest_file_bytes: Box<[AtomicU64]>,
-    /// What all shards have ever allocated, and what that sum would be on a full disk by the latest measurement.
-    pub allocated_bytes: AtomicU64,
-    pub allocated_bytes_max: AtomicU64,
-    /// The part of `allocated_bytes` whose operations have ended, so that a measurement sees it.
-    pub completed_bytes: AtomicU64,
+    pub disks: Box<[DiskAccount]>,
+    /// The index of each shard's journal in `disks`.
+    pub journal_disks: Box<[usize]>,
+    pub metadata_shortage: SharedShortage,
     /// The records of all shards that are still to be written to segments.
     pub unmoved_bytes: AtomicU64,
     pub dead_bytes: AtomicU64,
     pub shards_below_floor: AtomicU64,
-    /// Whether a shard has the little room that is left for its evacuation.
-    pub is_evacuating: AtomicBool,
+    /// Whether a shard has the little room that is left, for its evacuation or for a trial.
+    pub is_room_taken: AtomicBool,
     lacks_reserve: AtomicBool,
     wants_reserve: AtomicBool,
 }
@@ -76,9 +82,39 @@ impl DiskSpace {
             configured_floor_bytes: floor_bytes,
             slack_bytes,
             largest_file_bytes: (0..shards).map(|_| AtomicU64::new(0)).collect(),
-            allocated_bytes_max: u64::MAX.into(),
+            disks: [DiskAccount::new()].into(),
+            journal_disks: vec![PARTITIONS; shards as usize].into(),
             ..SharedSpace::default()
         }))
+    }
+
+    /// Says on which devices the partitions and each shard's journal lie. Otherwise all are on one disk.
+    #[must_use]
+    pub fn on_devices(mut self, partitions: u64, journals: &[u64]) -> Self {
+        let shared = Arc::get_mut(&mut self.0).expect("the disks are known before any shard starts");
+        assert_eq!(journals.len(), shared.journal_disks.len(), "each shard has a journal");
+        let mut devices = vec![partitions];
+        for (disk, device) in shared.journal_disks.iter_mut().zip(journals) {
+            *disk = devices.iter().position(|known| known == device).unwrap_or(devices.len());
+            devices.extend((*disk == devices.len()).then_some(device));
+        }
+        shared.disks = devices.iter().map(|_| DiskAccount::new()).collect();
+        self
+    }
+
+    /// Returns why writes are refused, if they are.
+    pub fn shortage(&self) -> Option<Shortage> {
+        self.0.disks.iter().filter_map(DiskAccount::shortage).chain(self.0.metadata_shortage.load()).max()
+    }
+
+    /// Says why the metadata cannot be written, or that it can. Producers are refused meanwhile.
+    pub fn set_metadata_shortage(&self, shortage: Option<Shortage>) {
+        self.0.metadata_shortage.store(shortage);
+    }
+
+    /// Has the shards try their disks before they rely on any free space, because the node was refused a file.
+    pub fn doubt(&self) {
+        self.0.disks.iter().for_each(DiskAccount::doubt);
     }
 
     /// Assumes that logs share files of `bytes`, until each shard has surveyed its own. Call this before the shards start,
@@ -92,10 +128,11 @@ impl DiskSpace {
         self.0.floor_bytes()
     }
 
-    /// Whether producers are refused, or will be once the shards see that the disk has `free_bytes`.
+    /// Whether producers are refused, or will be once the shards see that the partitions' disk has `free_bytes`.
     pub fn is_below_floor(&self, free_bytes: u64) -> bool {
         self.0.shards_below_floor.load(Relaxed) > 0
-            || self.0.level(free_bytes, SpaceLevel::Ample) >= SpaceLevel::BelowFloor
+            || self.0.metadata_shortage.load().is_some()
+            || self.0.level(PARTITIONS, free_bytes, SpaceLevel::Ample) >= SpaceLevel::BelowFloor
     }
 
     /// Returns the bytes of adopted files that no log uses, as of each shard's last survey.
@@ -128,7 +165,8 @@ impl DiskSpace {
 
     /// Whether a missing reserve, or a larger one, can be made now.
     pub fn may_refill_reserve(&self, free_bytes: u64) -> bool {
-        !self.0.is_evacuating.load(Relaxed) && free_bytes >= self.0.reserve_bytes() + self.0.slack_bytes
+        let free_bytes = self.0.disks[PARTITIONS].usable_bytes(free_bytes);
+        !self.0.is_room_taken.load(Relaxed) && free_bytes >= self.0.reserve_bytes() + self.0.slack_bytes
     }
 }
 
@@ -138,37 +176,52 @@ impl SharedSpace {
         self.largest_file_bytes.iter().map(|largest| largest.load(Relaxed)).fold(self.file_bytes, u64::max)
     }
 
+    fn default_floor_bytes(&self) -> u64 {
+        (self.shards * self.file_bytes + self.evacuation_bytes() + self.slack_bytes).min(self.disk_bytes / 8)
+    }
+
     pub fn floor_bytes(&self) -> u64 {
-        let needed_bytes = self.shards * self.file_bytes + self.evacuation_bytes() + self.slack_bytes;
-        self.configured_floor_bytes.unwrap_or(needed_bytes.min(self.disk_bytes / 8))
+        self.configured_floor_bytes.unwrap_or_else(|| self.default_floor_bytes())
+    }
+
+    /// Returns the room that a disk in doubt must give before producers are served again. A floor that was raised for
+    /// the sake of other programs may exceed the node's whole quota, so it does not count.
+    pub fn trial_bytes(&self, disk: usize) -> u64 {
+        let floor_bytes = self.floor_bytes().min(self.default_floor_bytes()).max(self.file_bytes);
+        floor_bytes + self.slack_bytes + self.promised_bytes(disk)
     }
 
     pub fn reserve_bytes(&self) -> u64 {
         self.evacuation_bytes().min(self.disk_bytes / 16)
     }
 
-    /// Returns the latest measurement of any shard, less what all have allocated since.
-    pub fn free_bytes(&self) -> u64 {
-        self.allocated_bytes_max.load(Relaxed).saturating_sub(self.allocated_bytes.load(Relaxed))
+    fn missing_reserve_bytes(&self, disk: usize) -> u64 {
+        if disk == PARTITIONS && self.lacks_reserve.load(Relaxed) { self.reserve_bytes() } else { 0 }
+    }
+
+    /// Returns what a missing reserve and the accepted records will take of a disk.
+    pub fn promised_bytes(&self, disk: usize) -> u64 {
+        self.missing_reserve_bytes(disk)
+            + if disk == PARTITIONS { self.unmoved_bytes.load(Relaxed) } else { 0 }
     }
 
     /// Returns what is free beside the room of a missing reserve.
-    pub fn room_bytes(&self, free_bytes: u64) -> u64 {
-        free_bytes.saturating_sub(if self.lacks_reserve.load(Relaxed) { self.reserve_bytes() } else { 0 })
+    pub fn room_bytes(&self, disk: usize, free_bytes: u64) -> u64 {
+        free_bytes.saturating_sub(self.missing_reserve_bytes(disk))
     }
 
     /// Returns what is free once all accepted records are in segments.
-    pub fn spare_bytes(&self, free_bytes: u64) -> u64 {
-        self.room_bytes(free_bytes).saturating_sub(self.unmoved_bytes.load(Relaxed))
+    pub fn spare_bytes(&self, disk: usize, free_bytes: u64) -> u64 {
+        free_bytes.saturating_sub(self.promised_bytes(disk))
     }
 
-    pub fn level(&self, free_bytes: u64, before: SpaceLevel) -> SpaceLevel {
+    pub fn level(&self, disk: usize, free_bytes: u64, before: SpaceLevel) -> SpaceLevel {
         // Without a margin, each checkpoint could let a few records in and change the ISRs.
         let margin = if before >= SpaceLevel::BelowFloor { self.slack_bytes } else { 0 };
-        let (spare_bytes, floor_bytes) = (self.spare_bytes(free_bytes), self.floor_bytes());
-        if self.room_bytes(free_bytes) < self.slack_bytes {
+        let (spare_bytes, floor_bytes) = (self.spare_bytes(disk, free_bytes), self.floor_bytes());
+        if self.room_bytes(disk, free_bytes) < self.slack_bytes {
             SpaceLevel::Exhausted
-        } else if spare_bytes < floor_bytes.saturating_add(margin) {
+        } else if spare_bytes < floor_bytes.saturating_add(margin) || self.disks[disk].shortage().is_some() {
             SpaceLevel::BelowFloor
         // A journal that begins to be adopted makes two more files at once.
         } else if spare_bytes < floor_bytes.saturating_add(2 * self.shards * self.file_bytes) {

@@ -5,8 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::{Files, carry_out, folder_of, put};
-use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, PUT_PARTS_MAX, SECTOR, SegmentName};
+use crate::log::disk::{
+    DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, FileNo, PUT_PARTS_MAX, SECTOR, SegmentName,
+};
 use crate::log::random::Random;
+use crate::log::room::{DiskRoom, Shortage};
 
 #[derive(Clone, Default, Debug)]
 pub struct File {
@@ -66,6 +69,10 @@ pub struct Disk {
     pub is_full: bool,
     /// The most that all files together may hold.
     pub size: Option<usize>,
+    /// Whether `size` is a quota, which only a trial finds.
+    pub hides_size: bool,
+    /// Whether batches find no room in segments, although rewrites do.
+    pub refuses_moves: bool,
     pub lacks_links: bool,
     /// Whether a count of an adopted file's names includes the journal's.
     pub counts_journal_links: bool,
@@ -131,6 +138,14 @@ impl Disk {
         self.size.map_or(u64::MAX, |size| size.saturating_sub(self.used()) as u64)
     }
 
+    pub fn room(&self, trial_bytes: Option<u64>) -> DiskRoom {
+        match self.hides_size {
+            true if trial_bytes > Some(self.free()) => DiskRoom::refused(self.free(), Shortage::Quota),
+            true => DiskRoom::reported(1 << 40),
+            false => DiskRoom::reported(self.free()),
+        }
+    }
+
     fn has_other_names(&self, segment: SegmentName) -> bool {
         self.files.keys().any(|name| matches!(name, FileName::Segment(it) if it.generation == segment.generation && *it != segment))
     }
@@ -138,6 +153,11 @@ impl Disk {
     fn refusal(&self, op: &DiskOp) -> Option<DiskError> {
         let growth = match op {
             DiskOp::Link { .. } if self.lacks_links => return Some(DiskError::Io(18)),
+            DiskOp::Put { op, .. } | DiskOp::Link { op, .. }
+                if self.refuses_moves && op.purpose() == DiskPurpose::Background =>
+            {
+                return Some(DiskError::NoSpace);
+            }
             DiskOp::Prepare { size, .. } | DiskOp::Allocate { size, .. } => *size as usize,
             DiskOp::Put { file, position, parts, .. } => ((position + len_of(parts)) as usize)
                 .saturating_sub(self.files.get(file).map_or(0, |file| file.content.len())),
@@ -209,7 +229,12 @@ impl Disk {
                 self.linked.retain(|&linked| linked != file);
                 self.unsynced_removals.retain(|&name, _| folder_of(name).is_some());
             }
-            DiskOp::MeasureSpace { op } => return DiskEvent::SpaceMeasured { op, result: Ok(self.free()) },
+            DiskOp::MeasureSpace { op, trial_bytes } => {
+                return DiskEvent::SpaceMeasured {
+                    op,
+                    result: Ok(trial_bytes.map(|bytes| self.room(bytes))),
+                };
+            }
             DiskOp::Link { file, segment, .. } => _ = self.generations.insert(file, segment.generation),
             DiskOp::Return { segment, to, .. } => {
                 self.generations.remove(&to);

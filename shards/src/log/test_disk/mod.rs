@@ -12,6 +12,7 @@ use bytes::Bytes;
 #[cfg(test)]
 pub(crate) use self::crashes::Disk;
 use super::disk::{DiskError, DiskEvent, DiskOp, FileName};
+use super::room::DiskRoom;
 use crate::ids::PartitionId;
 
 pub type Files<F = Vec<u8>> = BTreeMap<FileName, F>;
@@ -117,7 +118,9 @@ where
             let result = found.map(|file| (files.keys().filter(is_same).count() as u64, size(file)));
             DiskEvent::LinksCounted { op, result }
         }
-        DiskOp::MeasureSpace { op } => DiskEvent::SpaceMeasured { op, result: Ok(u64::MAX) },
+        DiskOp::MeasureSpace { op, trial_bytes } => {
+            DiskEvent::SpaceMeasured { op, result: Ok(trial_bytes.map(|_| DiskRoom::reported(u64::MAX))) }
+        }
         DiskOp::ListFolders { op } => {
             let folders: BTreeSet<PartitionId> = files.keys().copied().filter_map(folder_of).collect();
             DiskEvent::FoldersListed { op, result: Ok(folders.into_iter().collect()) }

@@ -45,6 +45,7 @@ use crate::ids::{
 };
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName};
 use crate::log::journal::JournalConfig;
+use crate::log::room::DiskRoom;
 use crate::log::storage::StorageConfig;
 use crate::mail::{Acks, Assignment, Durability, Locate, PartitionConfig, PartitionError, ReadOut};
 
@@ -216,7 +217,10 @@ impl Rig {
 
     fn do_disk(&mut self, op: DiskOp) -> DiskEvent {
         match op {
-            DiskOp::MeasureSpace { op } => DiskEvent::SpaceMeasured { op, result: Ok(self.free_bytes) },
+            DiskOp::MeasureSpace { op, trial_bytes } => DiskEvent::SpaceMeasured {
+                op,
+                result: Ok(trial_bytes.map(|_| DiskRoom::reported(self.free_bytes))),
+            },
             DiskOp::Write { op, parts, .. } if self.is_journal_full => DiskEvent::Unwritten { op, parts },
             op => do_disk(&mut self.files, op),
         }

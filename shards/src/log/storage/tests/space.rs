@@ -6,8 +6,9 @@ use std::time::Duration;
 use super::adoption::adopted;
 use super::rig::{Rig, partition, small_config};
 use crate::batch::BatchBuilder;
-use crate::log::disk::{FileName, SECTOR};
+use crate::log::disk::{DiskOp, FileName, SECTOR};
 use crate::log::journal::{AppendRefused, OnDamage, Urgency};
+use crate::log::room::Shortage;
 use crate::log::storage::StorageConfig;
 
 const FILE_BYTES: usize = 128 * 1024;
@@ -192,6 +193,67 @@ fn a_disk_that_another_program_has_filled_is_freed_with_the_reserve_despite_cras
         assert!(node.reserve_bytes > 0, "seed {seed}");
         node.assert_free_and_working();
     }
+}
+
+#[test]
+fn a_hidden_quota_counts_as_a_full_disk_until_a_deletion_or_until_it_is_raised() {
+    for seed in 0..4 {
+        let mut node = Node::new(seed, true);
+        node.rig.disk.hides_size = true;
+        node.fill(10, 0);
+        node.take_free_space();
+        node.idle(5);
+        assert!(node.rig.storage.is_below_floor());
+        assert_eq!(node.rig.space.as_ref().unwrap().shortage(), Some(Shortage::Quota));
+        if seed == 0 {
+            node.rig.disk.size = Some(2 * DISK_BYTES);
+            node.idle(2);
+            assert!(!node.rig.storage.is_below_floor());
+        }
+        node.keep_only(1);
+        node.idle(60);
+        assert_eq!(node.rig.space.as_ref().unwrap().shortage(), None);
+        node.assert_free_and_working();
+    }
+}
+
+#[test]
+fn a_deletion_behind_a_refused_write_of_the_journal_gets_the_reserve() {
+    let mut node = Node::new(1, true);
+    node.fill(10, 12 * FILE_BYTES as u64);
+    node.idle(15);
+    node.rig.append(0, 100, Urgency::Sync).unwrap();
+    node.rig.drain();
+    let is_write = |(op, _): &(DiskOp, u64)| matches!(op, DiskOp::Write { .. });
+    let write = node.rig.disk.in_flight.iter().position(is_write).unwrap();
+    node.rig.storage.handle(node.rig.now, node.rig.disk.find_no_room(write));
+    node.settle();
+    let space = node.rig.space.clone().unwrap();
+    assert!(node.rig.storage.is_below_floor() && !space.wants_reserve());
+    node.rig.drop_log(1);
+    node.rig.storage.core.space.measure_soon();
+    node.settle();
+    assert!(space.wants_reserve());
+}
+
+#[test]
+fn an_idle_journal_shrinks_once_the_moves_that_a_partial_checkpoint_left_have_room() {
+    let mut node = Node::new(5, false);
+    node.fill(10, 8 * FILE_BYTES as u64);
+    node.idle(15);
+    node.keep_only(3);
+    node.rig.disk.refuses_moves = true;
+    for _ in 0..20 {
+        node.rig.append(0, 15_000, Urgency::Sync).unwrap();
+        node.settle();
+    }
+    let before = node.rig.storage.stats().checkpoints;
+    node.idle(90);
+    let bound = node.rig.config.checkpoint_bytes + FILE_BYTES as u64;
+    assert!(node.rig.storage.stats().checkpoints > before && node.rig.storage.core.journal_bytes() > bound);
+    node.rig.disk.refuses_moves = false;
+    node.idle(20);
+    assert!(node.rig.storage.core.journal_bytes() < bound);
 }
 
 #[test]

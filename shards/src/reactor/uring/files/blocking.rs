@@ -13,6 +13,8 @@ use super::super::ring::BlockingWork;
 use super::removal::unless_missing;
 use crate::ids::PartitionId;
 use crate::log::disk::{FileName, FolderName, SegmentName};
+use crate::log::room::{ByDisk, DiskRoom};
+use crate::reactor::room;
 
 /// Finds the partitions that have a folder.
 pub(super) struct ListFolders {
@@ -84,21 +86,17 @@ impl BlockingWork for CountLinks {
     }
 }
 
-/// Finds the least free space of the folders' file systems, in bytes.
+/// Finds the room on the folders' file systems.
 pub(super) struct MeasureSpace {
-    pub folders: [PathBuf; 2],
-    pub free_bytes: u64,
+    pub folders: ByDisk<PathBuf>,
+    pub trial_bytes: ByDisk<Option<u64>>,
+    pub found: ByDisk<DiskRoom>,
 }
 
 impl BlockingWork for MeasureSpace {
     fn run(&mut self) -> io::Result<()> {
-        for folder in &self.folders {
-            let disk = rustix::fs::statvfs(folder)?;
-            // Some file systems, such as a tmpfs without a limit, tell no size.
-            if disk.f_blocks > 0 {
-                self.free_bytes = self.free_bytes.min(disk.f_bavail.saturating_mul(disk.f_frsize));
-            }
-        }
+        self.found.journal = room::measure(&self.folders.journal, self.trial_bytes.journal)?;
+        self.found.partitions = room::measure(&self.folders.partitions, self.trial_bytes.partitions)?;
         Ok(())
     }
 }

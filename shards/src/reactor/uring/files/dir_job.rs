@@ -23,6 +23,7 @@ use super::removal::FileRemoval;
 use super::{c_string, checked};
 use crate::ids::PartitionId;
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, FolderName, OpNo, SegmentName};
+use crate::log::room::{ByDisk, DiskRoom};
 use crate::refusals::Feature;
 
 /// A directory operation, such as a rename, removal or folder sync, and its progress.
@@ -154,9 +155,15 @@ impl DirJob {
         Self::blocking(op, DirTask::CountLinks(CountLinks { path, found: (0, 0) }))
     }
 
-    pub fn measure_space(op: OpNo, journal: &JournalDir, partitions: &PartitionsDir) -> Self {
-        let folders = [journal.path.clone(), partitions.path.clone()];
-        Self::blocking(op, DirTask::MeasureSpace(MeasureSpace { folders, free_bytes: u64::MAX }))
+    pub fn measure_space(
+        op: OpNo,
+        trial_bytes: ByDisk<Option<u64>>,
+        journal: &JournalDir,
+        partitions: &PartitionsDir,
+    ) -> Self {
+        let folders = ByDisk::new(journal.path.clone(), partitions.path.clone());
+        let found = trial_bytes.map(|_| DiskRoom::reported(u64::MAX));
+        Self::blocking(op, DirTask::MeasureSpace(MeasureSpace { folders, trial_bytes, found }))
     }
 
     pub fn lists(&self) -> bool {
@@ -172,6 +179,7 @@ impl DirJob {
     /// journal waits for them.
     pub fn is_slow(&self) -> bool {
         matches!(self.task, DirTask::SyncFolder { .. } | DirTask::Remove { .. } | DirTask::CountLinks(_))
+            || matches!(&self.task, DirTask::MeasureSpace(measure) if measure.trial_bytes != ByDisk::default())
     }
 
     /// Whether the current step is a flush.
@@ -321,7 +329,7 @@ impl DirJob {
                 DiskEvent::LinksCounted { op, result: result.map(|()| count.found) }
             }
             DirTask::MeasureSpace(measure) => {
-                DiskEvent::SpaceMeasured { op, result: result.map(|()| measure.free_bytes) }
+                DiskEvent::SpaceMeasured { op, result: result.map(|()| measure.found) }
             }
             DirTask::SyncFolder { .. } => DiskEvent::Synced { op, result },
             DirTask::Recycle { .. } => DiskEvent::Prepared { op, result },

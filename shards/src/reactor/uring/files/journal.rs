@@ -18,10 +18,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use tracing::warn;
 
 use super::super::ring::{FILE_MODE, FileCall, is_transient};
 use super::dontcache::DontCacheSupport;
+use super::removal::unless_missing;
 use super::{Fd, TEMPORARY, TRANSFER_MAX, checked, direct_io};
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, OpNo, SECTOR};
 use crate::reactor::lifecycle::StartError;
@@ -49,10 +51,17 @@ impl JournalDir {
         let dir = rustix::fs::open(path, flags, Mode::empty()).map_err(|e| failed(e.into()))?;
         let probe = format!("probe.{TEMPORARY}");
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::CLOEXEC;
-        rustix::fs::openat(&dir, &*probe, flags, Mode::from(FILE_MODE)).map_err(|e| failed(e.into()))?;
-        let direct = match rustix::fs::openat(&dir, &*probe, flags | direct_io(), Mode::from(FILE_MODE)) {
+        let tested = match rustix::fs::openat(&dir, &*probe, flags, Mode::from(FILE_MODE)) {
+            Ok(_) => probe.clone(),
+            // A node also starts on a disk that takes no new file.
+            Err(e @ (Errno::NOSPC | Errno::DQUOT)) => {
+                any_journal_file(path).ok_or_else(|| failed(e.into()))?.to_string()
+            }
+            Err(e) => return Err(failed(e.into())),
+        };
+        let direct = match rustix::fs::openat(&dir, &*tested, flags | direct_io(), Mode::from(FILE_MODE)) {
             Ok(_) => true,
-            Err(rustix::io::Errno::INVAL) => {
+            Err(Errno::INVAL) => {
                 warn!(
                     dir = %path.display(),
                     "the file system has no direct I/O: the journal goes through the page cache and is slower; use ext4 or xfs"
@@ -61,7 +70,10 @@ impl JournalDir {
             }
             Err(e) => return Err(failed(e.into())),
         };
-        rustix::fs::unlinkat(&dir, &*probe, rustix::fs::AtFlags::empty()).map_err(|e| failed(e.into()))?;
+        if tested == probe {
+            rustix::fs::unlinkat(&dir, &*probe, rustix::fs::AtFlags::empty())
+                .map_err(|e| failed(e.into()))?;
+        }
         // An embedding program may change its working directory.
         let path = std::path::absolute(path).map_err(failed)?;
         Ok(Self { path, dir, direct, dontcache: DontCacheSupport::default() })
@@ -95,12 +107,17 @@ impl JournalDir {
                 files.push((file, metadata.len()));
                 linked.extend((metadata.nlink() > 1).then_some(file));
             } else if name.strip_suffix(TEMPORARY).is_some_and(|stem| stem.ends_with('.')) {
-                std::fs::remove_file(entry.path())?;
+                // The file of a trial goes by itself.
+                unless_missing(std::fs::remove_file(entry.path()))?;
             }
         }
         files.sort_unstable();
         Ok(DiskEvent::listed(op, files, linked))
     }
+}
+
+fn any_journal_file(folder: &Path) -> Option<FileNo> {
+    std::fs::read_dir(folder).ok()?.find_map(|entry| FileNo::parse(entry.ok()?.file_name().to_str()?))
 }
 
 pub(super) struct JournalWrite {

@@ -389,8 +389,8 @@ impl ShardFiles {
             DiskOp::CountLinks { op, segment } => {
                 self.on_dir(ring, DirJob::count_links(op, segment, &self.partitions))
             }
-            DiskOp::MeasureSpace { op } => {
-                self.on_dir(ring, DirJob::measure_space(op, &self.journal, &self.partitions))
+            DiskOp::MeasureSpace { op, trial_bytes } => {
+                self.on_dir(ring, DirJob::measure_space(op, trial_bytes, &self.journal, &self.partitions))
             }
         }
     }

@@ -396,8 +396,11 @@ fn a_file_with_two_names_is_neither_written_nor_reused_and_its_last_name_returns
     assert_eq!(files(&mut running, 1), [(seg(1, 0), 1), (FileName::Segment(adopted(1)), MIB)]);
     let events = disk(&mut running, vec![DiskOp::CountLinks { op: OP, segment: adopted(0) }]);
     assert!(matches!(events[..], [DiskEvent::LinksCounted { result: Ok((3, MIB)), .. }]), "{events:?}");
-    let events = disk(&mut running, vec![DiskOp::MeasureSpace { op: OP }]);
-    assert!(matches!(events[..], [DiskEvent::SpaceMeasured { result: Ok(1..), .. }]), "{events:?}");
+    let events = disk(&mut running, vec![DiskOp::MeasureSpace { op: OP, trial_bytes: Default::default() }]);
+    assert!(
+        matches!(events[..], [DiskEvent::SpaceMeasured { result: Ok(rooms), .. }] if rooms.partitions.free_bytes > 0),
+        "{events:?}"
+    );
 
     let events = disk(&mut running, vec![put(FileName::Segment(adopted(0)), 0, sectors(1, 8))]);
     assert!(matches!(events[..], [DiskEvent::Written { result: Err(_), .. }]), "{events:?}");

@@ -91,11 +91,15 @@ fn describe(
     };
     let leader =
         partition.follower().map(|follower| follower.leader).filter(|_| state == RepairState::Waiting);
+    let waits_for = match state == RepairState::Waiting && replicas.storage.lacks_room_to_repair(slot) {
+        true => vec![partition.node],
+        false => candidacies.others(slot).filter(|node| !is_heard(node)).chain(leader).collect(),
+    };
     DamagedReplica {
         partition: partition.id,
         holes: damage.iter().flat_map(|damage| &damage.holes).take(HOLES_LISTED_MAX).cloned().collect(),
         lost_from: damage.is_some_and(|damage| damage.is_tail_suspect).then(|| partition.log_end()),
         state,
-        waits_for: candidacies.others(slot).filter(|node| !is_heard(node)).chain(leader).collect(),
+        waits_for,
     }
 }
