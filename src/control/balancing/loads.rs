@@ -10,7 +10,6 @@ use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::BalancerConfig;
-use super::model::DISK_MARGIN;
 
 /// Traffic is averaged over this many intervals.
 const AVERAGE_INTERVALS: u32 = 360;
@@ -21,6 +20,9 @@ const BURST_INTERVALS: u32 = 6;
 /// Retention deletes whole segments, which have this size by default. A log that shrinks by less, and by less than
 /// half, is expected to grow back.
 const SEGMENT_BYTES: u64 = 1 << 30;
+
+/// The share of a disk that stays free below its limit when it takes a replica that could also stay where it is.
+pub(super) const DISK_MARGIN: f64 = 0.10;
 
 /// What a node tells the controller. It is sent between nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -10,16 +10,13 @@ use highwater_metadata::queues::is_ledger;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 use litemap::LiteMap;
 
-use super::loads::ClusterLoads;
+use super::loads::{ClusterLoads, DISK_MARGIN};
 
 /// Bytes, bytes a second, and a count.
 pub(super) type PartitionWeight = [f64; 3];
 pub(super) const BYTES: usize = 0;
 pub(super) const TRAFFIC: usize = 1;
 pub(super) const COUNT: usize = 2;
-
-/// The share of a disk that stays free below its limit when it takes a replica that could also stay where it is.
-pub(super) const DISK_MARGIN: f64 = 0.10;
 
 #[derive(Debug)]
 pub(super) struct ClusterModel {
