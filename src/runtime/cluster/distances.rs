@@ -62,14 +62,14 @@ impl ClusterDriver {
     }
 }
 
-/// Two waits do not stretch: a candidate's for its votes, and openraft's for the heartbeats that let it take changes.
+/// Leases and openraft's own timers do not stretch.
 fn too_far([from, to]: [NodeId; 2], round_trip_ms: u64, election_timeout: Duration) -> Option<String> {
     let limit_ms = election_timeout.as_millis() as u64 * 5 / 6;
     (round_trip_ms > limit_ms).then(|| {
         format!(
-            "the round trip from node {from} to node {to} is {round_trip_ms} ms, and elections and changes of the \
-             metadata may fail above {limit_ms} ms. If the link is that long, raise `cluster.raft.election_timeout_ms` \
-             to {} on all nodes. If a replica's catch-up fills it, set `cluster.replication.catch_up_bytes_per_second`",
+            "the round trip from node {from} to node {to} is {round_trip_ms} ms. Above {limit_ms} ms, elections may fail, \
+             and leaders may lose their leases and refuse requests: raise `cluster.raft.election_timeout_ms` to {} on \
+             all nodes. If a replica's catch-up fills the link, set `cluster.replication.catch_up_bytes_per_second` instead",
             (2 * round_trip_ms).next_multiple_of(100)
         )
     })

@@ -76,7 +76,7 @@ def narrow(fleet, _seconds):
         fleet.create(topic, [(source,)])
         fleet.write(fleet.producer(), topic, [(None, os.urandom(100_000))] * 400)
         with calm(fleet):
-            fleet.network.shape(target, round_trip_ms=50, mbit=20, queue_ms=400)
+            fleet.network.shape(target, round_trip_ms=20, mbit=20, queue_ms=1000)
             fleet.reassign(topic, 0, [source, target])
             fleet.until("the copy", lambda name=f"{topic}:0": len(fleet.partitions(name)[name]["in_sync"]) == 2)
         fleet.network.shape()
