@@ -34,7 +34,7 @@ impl QueueSummary {
         let problem = status
             .map_or(Some("its leader does not answer, or does not serve it yet"), |of| of.problem.as_deref());
         if let Some(problem) = problem {
-            let is_stalled = status.is_some_and(QueueStatus::is_stalled);
+            let is_stalled = status.is_some_and(|of| of.stall.is_some());
             let at = if is_stalled { self.stalled } else { self.problems.len() };
             self.problems.insert(at.min(self.problems.len()), format!("{topic}:{index}: {problem}"));
             self.problems.truncate(PROBLEMS_MAX);

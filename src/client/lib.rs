@@ -28,8 +28,6 @@ pub use route::{KafkaRoute, NodeClient};
 
 /// Maximum size of a response in bytes, enough for the largest batch that replicas copy.
 pub const ANSWER_BYTES_MAX: usize = 129 << 20;
-/// Ends the error for a larger one.
-pub const TOO_LARGE: &str = "which is more than this client reads";
 /// The client id in each request.
 pub const CLIENT_ID: &str = "highwater-cli";
 
@@ -40,6 +38,8 @@ pub struct BlockingClient<S> {
     pub stream: S,
     /// A second descriptor of the socket beneath `stream`, for a pipelined connection to wait on.
     pub socket: Option<OwnedFd>,
+    /// Whether a call has failed because its answer exceeds [`ANSWER_BYTES_MAX`]. That answer blocks the stream.
+    pub has_oversized_answer: bool,
     /// The node's address, as shown in error messages.
     address: String,
     /// A hint about missing flags, such as `--tls`. It is added to the error if the node closes the connection.
@@ -100,6 +100,7 @@ impl<S: Read + Write> BlockingClient<S> {
         Self {
             stream,
             socket: None,
+            has_oversized_answer: false,
             address: address.into(),
             advice: "",
             versions: Vec::new(),
@@ -187,7 +188,11 @@ impl<S: Read + Write> BlockingClient<S> {
             && self.stream.read_exact(&mut correlation).is_ok()
             && i32::from_be_bytes(correlation) == self.correlation
         {
-            let why = format!("{} sends an answer of {announced} bytes, {TOO_LARGE}", self.address);
+            self.has_oversized_answer = true;
+            let why = format!(
+                "{} sends an answer of {announced} bytes, which is more than this client reads",
+                self.address
+            );
             return Err(Failure::new(ExitStatus::Unreachable, why));
         }
         let len = usize::try_from(announced)

@@ -14,7 +14,7 @@ use crate::follower::{Follower, Stage};
 use crate::history::{check_epoch_end, epoch_to_ask};
 use crate::offsets::{Bound, Place, bounds, epoch_ends};
 use crate::throttle::Throttle;
-use crate::{Node, OVERSIZED, Peer, ROOM_POLL, TICK, Trouble, World};
+use crate::{CallError, Node, Peer, ROOM_POLL, TICK, Trouble, World};
 
 /// A partition that is ready meanwhile waits for the next fetch.
 const WAIT_MAX: Duration = Duration::from_millis(200);
@@ -170,12 +170,12 @@ async fn fetch<W: World>(
     let answer = world.call(&members[0].place.leader, versions, request).await.and_then(|answer| {
         check(answer.error_code)
             .map(|()| answer)
-            .map_err(|why| format!("the source refuses to be fetched: {why}"))
+            .map_err(|why| CallError::Failed(format!("the source refuses to be fetched: {why}")))
     });
     let answer = match answer {
         Ok(answer) => answer,
-        Err(why) if why == OVERSIZED => return None,
-        Err(why) => {
+        Err(CallError::Oversized) => return None,
+        Err(CallError::Failed(why)) => {
             members.iter().for_each(|member| member.handle(|| Err(why.clone().into())));
             return Some(0);
         }

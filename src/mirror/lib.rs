@@ -69,10 +69,27 @@ const ROOM_POLL: Duration = Duration::from_millis(4);
 const REQUESTS_MAX: usize = 512;
 const LOG: &str = "highwater::mirror";
 
-/// The error of [`World::call`] if an answer is larger than any batch that a node can replicate.
-pub const OVERSIZED: &str = "an answer is too large to be read";
+/// Why [`World::call`] has no answer.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum CallError {
+    /// The answer is larger than any batch that a node can replicate.
+    Oversized,
+    Failed(String),
+}
 
-/// The error is for an operator, and never holds a secret.
+impl From<CallError> for String {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Oversized => "an answer is too large to be read".into(),
+            CallError::Failed(why) => why,
+        }
+    }
+}
+
+pub type Called<T> = Result<T, CallError>;
+
+/// The error is only shown to an operator, and never holds a secret.
 pub type Result<T, E = String> = std::result::Result<T, E>;
 
 /// Why a follower's attempt ends.
@@ -114,7 +131,7 @@ pub trait World: 'static {
     async fn sleep(&self, time: Duration);
 
     /// Sends a request in the highest of `versions` that the peer has. No call waits behind another, or for ever.
-    async fn call<C>(&self, peer: &Peer, versions: RangeInclusive<i16>, request: C) -> Result<C::Response>
+    async fn call<C>(&self, peer: &Peer, versions: RangeInclusive<i16>, request: C) -> Called<C::Response>
     where
         C: Call<Response: Send> + Send + 'static;
 

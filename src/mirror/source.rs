@@ -146,7 +146,7 @@ impl Source {
         let request =
             MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
         let peer = broker.map_or(bootstrap, |at| known.brokers[at].clone());
-        let answer = world.call(&peer, 7..=12, request).await;
+        let answer = world.call(&peer, 7..=12, request).await.map_err(String::from);
         answer
             .and_then(|answer| Layout::of(&self.name, peer, answer))
             .inspect_err(|_| self.failures.set(failures + 1))

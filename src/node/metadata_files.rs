@@ -22,7 +22,7 @@ use crate::error::ExitStatus;
 use crate::metadata::image::{DiskId, Image, Incarnation};
 use crate::raft::{self, RaftError};
 use crate::runtime::NodeError;
-use crate::runtime::data_dir::{DataDir, OLDER_COPY, RESTORED, is_fixed_by_replacing, mounts};
+use crate::runtime::data_dir::{DataDir, OLDER_COPY, RESTORED, mounts};
 use crate::runtime::owner::{self, DataDirOwner};
 use crate::store::{self, FILE_NAME, StoreConfig, StoreError};
 
@@ -60,9 +60,12 @@ pub(super) fn open(config: &Config, data_dir: &DataDir) -> Result<MetadataFiles,
         let file = path.join(owner::NAME);
         return Err(StoreError::OtherNode { file, found, configured: remedy.node }.into());
     }
-    if data_dir.refusal().is_some_and(|why| why.starts_with(raft::DIVERGED)) {
+    if data_dir.refusal().is_some_and(|refusal| refusal.is_diverged) {
         set_logs_aside(config, data_dir, &store_config(config)?)?;
         owner = DataDirOwner::read(path);
+    }
+    if let Some(refusal) = data_dir.refusal().filter(|refusal| !refusal.is_fixed_by_replacing) {
+        return Err(NodeError::OlderCopy(refusal.why));
     }
     let files = match try_open(config, data_dir, &mut owner) {
         Err(damage) if is_damage(&damage) => {
@@ -97,10 +100,6 @@ fn try_open(
     let (path, stored) = (data_dir.path(), *owner);
     let (file, log) = (path.join(FILE_NAME), path.join(raft::FOLDER).join(raft::LOG_FILE));
     let missing = |file: &Path| StoreError::Damaged { file: file.to_owned(), reason: "it is missing".into() };
-    let refusal = data_dir.refusal();
-    if let Some(why) = refusal.clone().filter(|why| !is_fixed_by_replacing(why)) {
-        return Err(NodeError::OlderCopy(why));
-    }
     // Opening a database that is missing creates a new one, and overwrites the files that belonged to it.
     if !file.exists() && (log.exists() || path.join(AHEAD).exists()) {
         return Err(missing(&file).into());
@@ -114,8 +113,8 @@ fn try_open(
         return Err(StoreError::OtherCluster { file, found, configured }.into());
     }
     *owner = stored.or(named);
-    if let Some(why) = refusal {
-        return Err(NodeError::OlderCopy(why));
+    if let Some(refusal) = data_dir.refusal() {
+        return Err(NodeError::OlderCopy(refusal.why));
     }
     if identity.is_some() && !log.exists() {
         return Err(missing(&log).into());
@@ -149,14 +148,10 @@ fn try_open(
 
 /// Whether the error shows that the node's metadata is damaged. Intact files of another release are not.
 fn is_damage(error: &NodeError) -> bool {
-    match error {
-        NodeError::Store(StoreError::Damaged { reason, .. }) => {
-            !["another version of Highwater", "the body cannot be read"].iter().any(|it| reason.contains(it))
-        }
-        NodeError::Store(StoreError::OtherLog { .. }) => true,
-        NodeError::OlderCopy(why) => is_fixed_by_replacing(why),
-        _ => false,
-    }
+    matches!(
+        error,
+        NodeError::Store(StoreError::Damaged { .. } | StoreError::OtherLog { .. }) | NodeError::OlderCopy(_)
+    )
 }
 
 /// Moves the metadata files into a new folder, and returns that.
@@ -302,7 +297,7 @@ mod tests {
             (EnvelopeError::Newer { what, found: 9, known: 1 }, false),
             (EnvelopeError::Body { what, error: "unknown variant".into() }, false),
         ] {
-            let error = StoreError::Damaged { file: PathBuf::new(), reason: error.to_string() };
+            let error = highwater_store::error::StoreErrorCause::from(error).at(Path::new(what));
             assert_eq!(is_damage(&error.into()), expected);
         }
     }

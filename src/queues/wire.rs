@@ -17,7 +17,7 @@ pub use self::{
 /// No record batch begins like this, since its offset would be negative.
 const MAGIC: [u8; 2] = [0xff, b'Q'];
 
-/// How the problem of a queue that stalls begins.
+/// How the problem of a queue that stalls begins. Other nodes decode these words, so they must stay.
 pub(crate) const STALLED: &str = "it delivers nothing";
 
 /// A call about one group in one partition.
@@ -239,9 +239,9 @@ impl QueueStatus {
     /// The `start` of a queue that is not served. Kafka's clients read it as -1.
     const UNKNOWN_START: u64 = u64::MAX;
 
-    /// Whether the queue stalls. This also works without [`Self::stall`], which the page does not get from other nodes.
-    pub fn is_stalled(&self) -> bool {
-        self.problem.as_ref().is_some_and(|words| words.starts_with(STALLED))
+    /// Completes a status that has come without [`Self::stall`], as the nodes of all releases send it to the page.
+    pub fn decode_stall(&mut self) {
+        self.stall = self.problem.as_ref().filter(|it| it.starts_with(STALLED)).map(|_| StallCause::Unknown);
     }
 
     /// Whether it has figures, and not only a problem.

@@ -81,12 +81,12 @@ use self::metrics::RaftCounters;
 pub use self::metrics::RaftStats;
 use self::network::AnyNetwork;
 use self::older_copy::ProposalTagger;
+pub use self::owner::REPLACED_BY_SNAPSHOT;
 use self::owner::{OwnerEvent, RecoverableState, StateOwner};
 use self::peer::RaftClientFactory;
 use self::propose::{Proposer, QueuedProposal};
 use self::serve::{LeaderContact, RaftServer, SnapshotTransfers};
 use self::snapshot::SnapshotFile;
-pub use self::state::REPLACED_BY_SNAPSHOT;
 use self::state::RaftShared;
 pub use self::store::{StateMachine, Store, StoreConfig};
 #[cfg_attr(not(internals), doc(hidden))]
@@ -399,7 +399,7 @@ fn recover(
         let end = committed.map_or(0, |id| id.index + 1);
         for entry in log.read(first..end)? {
             if let ApplyEffect::Change { revision, entry, .. } = machine.apply(&entry) {
-                replica.replay(revision, &entry).map_err(damaged)?;
+                replica.replay(revision, &entry).map_err(|cause| cause.at(&file))?;
             }
         }
     }

@@ -19,6 +19,13 @@ use highwater_metadata::command::Entry;
 use highwater_metadata::envelope::{self, EnvelopeError, Schema};
 use highwater_metadata::image::Image;
 use highwater_metadata::snapshot;
+use highwater_store::error::StoreErrorCause;
+
+/// The reason reported when this node proposed a change and then caught up from a snapshot that already includes it.
+/// The change was applied, but this node never saw the log entry and so does not know the result.
+#[cfg_attr(not(internals), doc(hidden))]
+pub const REPLACED_BY_SNAPSHOT: &str =
+    "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
 
 const PROGRAM: Schema = Schema { name: "state of a Raft store", kind: 21, schema: 1 };
 
@@ -65,7 +72,7 @@ impl SnapshotState {
 /// A replicated state that is rebuilt from the snapshot and the log. Errors describe why the stored data is unusable.
 pub(super) trait RecoverableState {
     fn restore(&mut self, revision: Revision, state: SnapshotState) -> Result<(), String>;
-    fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), String>;
+    fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), StoreErrorCause>;
 }
 
 impl RecoverableState for Image {
@@ -74,8 +81,8 @@ impl RecoverableState for Image {
         Ok(())
     }
 
-    fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), String> {
-        self.apply(revision, &Entry::decode(entry).map_err(|error| error.to_string())?);
+    fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), StoreErrorCause> {
+        self.apply(revision, &Entry::decode(entry)?);
         Ok(())
     }
 }
@@ -92,6 +99,8 @@ pub(super) enum OwnerEvent {
         proposal: ProposalId,
         reason: String,
     },
+    /// This node's proposal was applied, but a snapshot has replaced its entry.
+    ProposalReplaced(ProposalId),
     /// A snapshot from the leader replaces the state.
     Installed {
         revision: Revision,
@@ -162,6 +171,9 @@ fn event_of(report: OwnerEvent) -> io::Result<Event> {
             Input::Committed { revision, proposal, entry: Entry::decode(&entry).map_err(io::Error::other)? }
         }
         OwnerEvent::ProposalFailed { proposal, reason } => Input::ProposalFailed { proposal, reason },
+        OwnerEvent::ProposalReplaced(proposal) => {
+            Input::ProposalFailed { proposal, reason: REPLACED_BY_SNAPSHOT.into() }
+        }
         OwnerEvent::Installed { state, .. } => Input::Image(state.into_image().map_err(io::Error::other)?),
         OwnerEvent::Leadership { term, leader } => Input::Leadership { term, leader },
         OwnerEvent::Failed(error) => return Ok(Event::Failed(error)),

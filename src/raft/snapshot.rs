@@ -22,7 +22,7 @@ use super::applied_state::AppliedState;
 use super::host::{File, Folder};
 use super::owner::SnapshotState;
 use highwater_metadata::envelope::{self, Schema};
-use highwater_store::StoreError;
+use highwater_store::error::{StoreError, StoreErrorCause};
 
 /// Name of the current snapshot's file in the Raft folder.
 const CURRENT: &str = "snapshot";
@@ -77,17 +77,17 @@ impl SnapshotFile {
         let len = usize::try_from(self.len).map_err(io::Error::other)?;
         let mut bytes = vec![0; len];
         self.file.read_at(&mut bytes, 0)?;
-        decode(&bytes).map_err(io::Error::other)
+        decode(&bytes).map_err(|cause| io::Error::other(cause.at(CURRENT.as_ref())))
     }
 }
 
-fn decode(bytes: &[u8]) -> Result<SnapshotContent, String> {
-    let (len, rest) = bytes.split_first_chunk::<4>().ok_or("it is too short")?;
-    let len = usize::try_from(u32::from_le_bytes(*len)).map_err(|error| error.to_string())?;
-    let (machine, state) = rest.split_at_checked(len).ok_or("it is cut off")?;
-    let machine: AppliedState = envelope::open(MACHINE, machine).map_err(|error| error.to_string())?;
-    let state = SnapshotState::decode(state).map_err(|error| error.to_string())?;
-    state.check(machine.revision)?;
+fn decode(bytes: &[u8]) -> Result<SnapshotContent, StoreErrorCause> {
+    let cut_off = || StoreErrorCause::Damaged("it is cut off".into());
+    let (len, rest) = bytes.split_first_chunk::<4>().ok_or_else(cut_off)?;
+    let (machine, state) = rest.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or_else(cut_off)?;
+    let machine: AppliedState = envelope::open(MACHINE, machine)?;
+    let state = SnapshotState::decode(state)?;
+    state.check(machine.revision).map_err(StoreErrorCause::Damaged)?;
     Ok(SnapshotContent { machine, state })
 }
 
@@ -121,7 +121,7 @@ pub(super) fn open(folder: &dyn Folder) -> Result<Option<SnapshotFile>, StoreErr
     let len = file.size().and_then(|len| usize::try_from(len).map_err(io::Error::other)).map_err(failed)?;
     let mut bytes = vec![0; len];
     file.read_at(&mut bytes, 0).map_err(failed)?;
-    let content = decode(&bytes).map_err(|reason| StoreError::Damaged { file: path.clone(), reason })?;
+    let content = decode(&bytes).map_err(|cause| cause.at(&path))?;
     let mut sum = RunningCrc::new();
     sum.add(&bytes);
     Ok(Some(SnapshotFile { file, len: bytes.len() as u64, crc: sum.get(), content: Some(Arc::new(content)) }))

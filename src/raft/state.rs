@@ -30,12 +30,6 @@ use highwater_control::ProposalId;
 /// A snapshot is due once this many bytes of entries have been applied, regardless of the entry count.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 
-/// The reason reported when this node proposed a change and then caught up from a snapshot that already includes it.
-/// The change was applied, but this node never saw the log entry and so does not know the result.
-#[cfg_attr(not(internals), doc(hidden))]
-pub const REPLACED_BY_SNAPSHOT: &str =
-    "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
-
 pub(super) type WholeSnapshot = SnapshotOf<TypeConfig, SnapshotFile>;
 
 /// State that the state machine shares with the rest of the Raft driver, on the same thread.
@@ -226,11 +220,7 @@ impl StateMachineAdapter {
         self.shared.owner.tell(OwnerEvent::Installed { revision, state }).await?;
         if let Some(in_flight) = in_flight {
             // Leaders refuse proposals of a node that lags this far, so this case hardly ever occurs.
-            let reason = REPLACED_BY_SNAPSHOT.to_owned();
-            self.shared
-                .owner
-                .tell(OwnerEvent::ProposalFailed { proposal: in_flight.proposal, reason })
-                .await?;
+            self.shared.owner.tell(OwnerEvent::ProposalReplaced(in_flight.proposal)).await?;
             self.shared.in_flight_applied.notify_one();
         }
         Ok(())

@@ -42,6 +42,14 @@ pub enum StoreError {
         /// What is wrong with the file's content.
         reason: String,
     },
+    /// The file has a value whose schema or body this release cannot read. Another release may have written it.
+    #[error("{}: {error}", file.display())]
+    Undecodable {
+        /// The file with that value.
+        file: PathBuf,
+        /// Why the value cannot be read.
+        error: EnvelopeError,
+    },
     /// The file has a format version that this release cannot read.
     #[error(
         "{}: written by another version of Highwater (format {found}; this one reads {known})", file.display()
@@ -117,6 +125,9 @@ impl StoreErrorCause {
             }
             Self::Redb(redb::Error::Corrupted(reason)) => StoreError::Damaged { file, reason },
             Self::Redb(error) => StoreError::Io { file, reason: error.to_string() },
+            Self::Envelope(error @ (EnvelopeError::Newer { .. } | EnvelopeError::Body { .. })) => {
+                StoreError::Undecodable { file, error }
+            }
             Self::Envelope(error) => StoreError::Damaged { file, reason: error.to_string() },
             Self::Damaged(reason) => StoreError::Damaged { file, reason },
         }

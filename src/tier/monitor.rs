@@ -93,7 +93,9 @@ impl<W: World> Tier<W> {
         let (monitor, now) = (&mut *self.monitor.borrow_mut(), self.world.now());
         match result {
             Err(words) => {
-                if !words.contains(crate::DRILL) && monitor.limits.entry(work).or_default().is_due(now) {
+                // A drill never gets the claim, and so begins no other work that writes.
+                let is_expected = self.safeguards.is_drill && work == TierActivity::Claim;
+                if !is_expected && monitor.limits.entry(work).or_default().is_due(now) {
                     tracing::error!("bucket: {words}");
                 }
                 monitor.problems.insert(work, (now, words));

@@ -55,7 +55,8 @@ impl AdminPage {
         let image = self.local.image();
         let answers = self.ask_all(&image, PageQuery::Queues).await;
         off_core(move || {
-            let (nodes, missing) = answers.decode::<Vec<QueuePartitionStatus>>();
+            let (mut nodes, missing) = answers.decode::<Vec<QueuePartitionStatus>>();
+            nodes.values_mut().flatten().for_each(|(_, status)| status.decode_stall());
             let (heard, now_ms) =
                 (nodes.into_values().flatten().collect_tree::<BTreeMap<_, _>>(), clock::wall_ms());
             let groups = image.share_groups.iter().map(|(group, topics)| {

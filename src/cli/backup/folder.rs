@@ -117,8 +117,8 @@ fn back_up_with(data_dir: &Path, backup: &Path, link: HardLinkFn) -> Result<Back
         return Err(refused(format!("{} {why}", data_dir.display())));
     }
     let held = hold(data_dir)?;
-    if let Some(why) = held.refusal() {
-        return Err(refused(why));
+    if let Some(refusal) = held.refusal() {
+        return Err(refused(refusal.why));
     }
     check_empty(backup)?;
     let mut content = BackupContents::default();
@@ -444,7 +444,7 @@ mod tests {
             assert_eq!(verify(&backup).unwrap_err().status, ExitStatus::Damaged);
         }
         assert_eq!(restore(&backup, &bad, None, false).unwrap_err().status, ExitStatus::Damaged);
-        assert!(hold(&bad).unwrap().refusal().unwrap().contains("did not finish"));
+        assert!(hold(&bad).unwrap().refusal().unwrap().why.contains("did not finish"));
 
         manifest.content.files[0].links.push("../outside".into());
         manifest.crc = manifest.content.crc();
@@ -465,13 +465,13 @@ mod tests {
         back_up_with(&node, &backup, refuse).unwrap();
         verify(&backup).unwrap();
         assert!(!backup.join(DATA).join("zlink").exists(), "the bytes are stored once");
-        assert!(hold(&backup.join(DATA)).unwrap().refusal().unwrap().contains("restore node"));
+        assert!(hold(&backup.join(DATA)).unwrap().refusal().unwrap().why.contains("restore node"));
         restore(&backup, &linked, None, false).unwrap();
         restore_with(&backup, &copied, None, false, refuse).unwrap();
         for (data_dir, names) in [(linked, 2), (copied, 1)] {
             assert_eq!(fs::read(data_dir.join("zlink")).unwrap(), b"content");
             assert_eq!(fs::metadata(data_dir.join("zlink")).unwrap().nlink(), names);
-            assert_eq!(hold(&data_dir).unwrap().refusal(), None);
+            assert!(hold(&data_dir).unwrap().refusal().is_none());
         }
         fs::remove_dir_all(root).unwrap();
     }

@@ -136,7 +136,7 @@ fn open(config: &StoreConfig, state: &mut VersionedMachine) -> Result<(File, Sto
     lock.try_lock()
         .map_err(|error| environment(format!("{path} is in use by a running member ({error})")))?;
     let storage = crate::recover(Arc::clone(&folder) as _, disk, state).map_err(|error| match error {
-        StoreError::Damaged { .. } => {
+        StoreError::Damaged { .. } | StoreError::Undecodable { .. } => {
             damaged(format!("{error}. Remove that member, and add one with a new id"))
         }
         _ => environment(error),
@@ -290,13 +290,15 @@ impl StoreMember {
             OwnerEvent::ProposalFailed { reason, .. } => {
                 let InFlightCallbacks { commands, reads } =
                     self.in_flight.take().expect("only a proposal in flight fails");
-                let was_applied = reason == REPLACED_BY_SNAPSHOT;
                 let error = Error::new(ErrorKind::NotAvailable, reason);
-                let error = if was_applied { error.unknown() } else { error };
                 commands.into_iter().for_each(|done| done(Err(error.clone())));
-                reads
-                    .into_iter()
-                    .for_each(|done| if was_applied { self.read(done) } else { done(Err(error.clone())) });
+                reads.into_iter().for_each(|done| done(Err(error.clone())));
+            }
+            OwnerEvent::ProposalReplaced(_) => {
+                let in_flight = self.in_flight.take().expect("only a proposal in flight is replaced");
+                let error = Error::new(ErrorKind::NotAvailable, REPLACED_BY_SNAPSHOT).unknown();
+                in_flight.commands.into_iter().for_each(|done| done(Err(error.clone())));
+                in_flight.reads.into_iter().for_each(|done| self.read(done));
             }
             OwnerEvent::Installed { revision, state } => {
                 self.state.restore(revision, state).map_err(damaged)?

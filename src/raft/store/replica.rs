@@ -5,6 +5,7 @@ use std::any::Any;
 
 use bytes::Bytes;
 use highwater_shards::ids::Revision;
+use highwater_store::error::StoreErrorCause;
 
 use super::StateMachine;
 use crate::owner::{RecoverableState, SnapshotState};
@@ -91,8 +92,8 @@ impl RecoverableState for VersionedMachine {
         self.machine.load(&saved).map_err(|error| foreign("the snapshot", &error))
     }
 
-    fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), String> {
-        self.apply(revision, entry, Vec::new())
+    fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), StoreErrorCause> {
+        self.apply(revision, entry, Vec::new()).map_err(StoreErrorCause::Damaged)
     }
 }
 

@@ -139,8 +139,8 @@ impl DataDir {
     /// Returns the reason why no node may start from this directory, or `None` if a node may. For example, the
     /// directory may have turned out to be an outdated copy. The reason is stored in a file because a later start
     /// might not detect the problem again.
-    pub fn refusal(&self) -> Option<String> {
-        std::fs::read_to_string(self.path.join(OLDER_COPY)).ok()
+    pub fn refusal(&self) -> Option<StartRefusal> {
+        StartRefusal::read(&self.path)
     }
 
     /// Returns why no user could start a node from `path`, without creating or locking the directory.
@@ -150,9 +150,9 @@ impl DataDir {
                 Some(format!("storage.data_dir: {} is not a folder", file.display()))
             }
             _ => {
-                let refusal = std::fs::read_to_string(path.join(OLDER_COPY)).ok();
+                let refusal = StartRefusal::read(path).filter(|refusal| !refusal.is_fixed_by_replacing);
                 let unmounted = mounts::check(path).err().map(|error| error.to_string());
-                unmounted.or(refusal.filter(|why| !is_fixed_by_replacing(why)))
+                unmounted.or(refusal.map(|refusal| refusal.why))
             }
         }
     }
@@ -243,9 +243,25 @@ pub fn device_of(folder: &Path) -> u64 {
     folder.ancestors().find_map(|path| path.metadata().ok()).map_or(0, |found| found.dev())
 }
 
-/// Whether a [refusal](DataDir::refusal) leaves the partition logs usable. Those of an unfinished restore are not.
-pub fn is_fixed_by_replacing(refusal: &str) -> bool {
-    refusal.contains("`highwater cluster replace ")
+/// The content of the file [`OLDER_COPY`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct StartRefusal {
+    /// The reason, for the operator.
+    pub why: String,
+    /// Whether the metadata has two histories.
+    pub is_diverged: bool,
+    /// Whether the partition logs are usable. Those of an unfinished restore are not.
+    pub is_fixed_by_replacing: bool,
+}
+
+impl StartRefusal {
+    /// All releases store only the reason, so these words are part of the file's format.
+    fn read(data_dir: &Path) -> Option<Self> {
+        let why = std::fs::read_to_string(data_dir.join(OLDER_COPY)).ok()?;
+        let is_fixed_by_replacing = why.contains("`highwater cluster replace ");
+        Some(Self { is_diverged: why.starts_with(crate::raft::DIVERGED), is_fixed_by_replacing, why })
+    }
 }
 
 /// Returns the id of the process that holds the lock, for messages. Returns an empty text if the id is not known.

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use highwater_base::task::spawn_blocking;
-use highwater_mirror::{OVERSIZED, Peer, Result};
+use highwater_mirror::CallError::{Failed, Oversized};
+use highwater_mirror::{Called, Peer, Result};
 use highwater_shards::reactor::clock;
 use highwater_shards::time::Instant;
 use rustix::net::{Shutdown, shutdown};
@@ -14,7 +15,6 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::source_file::{SourceFile, in_file_words};
 use super::{NO_SOURCES, STOPPING};
-use crate::client::TOO_LARGE;
 use crate::error::Failure;
 use crate::{Command, NodeClient, ask};
 
@@ -53,12 +53,16 @@ impl Connections {
             .retain(|(peer, ..)| !matches!(peer, Peer::Source { mirror, .. } if **mirror == *name));
     }
 
-    pub async fn call(&self, peer: &Peer, exchange: Exchange) -> Result<Box<dyn Any + Send>> {
-        let (dial, (lend, mut socket)) = (self.dial(peer).await?, oneshot::channel());
+    pub async fn call(&self, peer: &Peer, exchange: Exchange) -> Called<Box<dyn Any + Send>> {
+        let (dial, (lend, mut socket)) = (self.dial(peer).await.map_err(Failed)?, oneshot::channel());
         let run = spawn_blocking(move || {
-            let mut client = dial()?;
+            let mut client = dial().map_err(Failed)?;
             _ = lend.send(client.socket.take());
-            exchange(&mut client).map(|answer| (client, answer)).map_err(in_file_words)
+            match exchange(&mut client) {
+                Ok(answer) => Ok((client, answer)),
+                Err(_) if client.has_oversized_answer => Err(Oversized),
+                Err(failure) => Err(Failed(in_file_words(failure))),
+            }
         });
         let outcome = tokio::time::timeout(CALL_TIME_MAX, run).await;
         let socket = socket.try_recv().ok().flatten();
@@ -67,10 +71,11 @@ impl Connections {
                 self.idle.borrow_mut().push((peer.clone(), client.on(socket), clock::now()));
                 return Ok(answer);
             }
-            Ok(Ok(Err(why))) if why.ends_with(TOO_LARGE) => OVERSIZED.into(),
             Ok(Ok(Err(why))) => why,
-            Ok(Err(_)) => STOPPING.into(),
-            Err(_) => format!("an answer of the source takes more than {} s", CALL_TIME_MAX.as_secs()),
+            Ok(Err(_)) => Failed(STOPPING.into()),
+            Err(_) => {
+                Failed(format!("an answer of the source takes more than {} s", CALL_TIME_MAX.as_secs()))
+            }
         };
         _ = socket.map(|socket| shutdown(socket, Shutdown::Both));
         // The peer has probably ended its other connections too.

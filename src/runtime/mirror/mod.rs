@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use highwater_base::task::spawn_local;
 use highwater_mirror::status::NodeReports;
-use highwater_mirror::{NodeMirrors, Order, Peer, Progress, Result, Settings, World};
+use highwater_mirror::{CallError, Called, NodeMirrors, Order, Peer, Progress, Result, Settings, World};
 use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Answer, Op, PartitionError, Token};
 use highwater_shards::reactor::clock;
@@ -193,12 +193,12 @@ impl World for MirrorIo {
         tokio::time::sleep(time).await;
     }
 
-    async fn call<C>(&self, peer: &Peer, versions: RangeInclusive<i16>, request: C) -> Result<C::Response>
+    async fn call<C>(&self, peer: &Peer, versions: RangeInclusive<i16>, request: C) -> Called<C::Response>
     where
         C: Call<Response: Send> + Send + 'static,
     {
         if self.is_drill && matches!(peer, Peer::Source { .. }) {
-            return Err("this cluster is a drill, so its mirrors are paused".into());
+            return Err(CallError::Failed("this cluster is a drill, so its mirrors are paused".into()));
         }
         let (oldest, newest) = versions.into_inner();
         let answer = self

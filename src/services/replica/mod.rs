@@ -421,6 +421,11 @@ impl<C> ServiceReplica<C> {
         self.status.apply_ns = self.status.apply_ns.saturating_add(time.as_nanos() as u64);
     }
 
+    /// Whether the service is not deterministic, or its state cannot be built.
+    pub(crate) fn is_faulty(&self) -> bool {
+        self.divergence.is_some() || self.last_errors.contains_key(&None)
+    }
+
     /// Returns the figures for operators.
     pub fn status(&self) -> ServiceReplicaStatus {
         let problem = self.divergence.as_ref().or(self.last_errors.values().next()).cloned();

@@ -235,12 +235,8 @@ impl SimulatedCluster {
     pub fn look_for_problems(&mut self) {
         for hosted in self.nodes.iter().flat_map(|node| &node.replicas) {
             let status = hosted.replica.status();
-            let is_lasting = |words: &String| {
-                status.stage == ServiceStage::Stopped
-                    || words.contains("not deterministic")
-                    || words.contains("cannot load")
-            };
-            self.problem = self.problem.take().or(status.problem.clone().filter(is_lasting));
+            let is_lasting = status.stage == ServiceStage::Stopped || hosted.replica.is_faulty();
+            self.problem = self.problem.take().or(status.problem.filter(|_| is_lasting));
         }
     }
 

@@ -25,7 +25,7 @@ use highwater::metadata::groups::request::{
 use highwater::metadata::image::Image;
 use highwater::metadata::mirrors::{CopyNote, MirrorChange};
 use highwater::metadata::request::{MirrorRequest, Reply, Request};
-use highwater_mirror::{Peer, Result, World};
+use highwater_mirror::{CallError, Called, Peer, Result, World};
 use highwater_shards::batch::HEADER_BYTES;
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId};
 use highwater_shards::mail::{Answer, Locate, Op};
@@ -228,7 +228,7 @@ impl World for MirrorWorld {
         self.env.sleep(time).await;
     }
 
-    async fn call<C>(&self, peer: &Peer, _: RangeInclusive<i16>, request: C) -> Result<C::Response>
+    async fn call<C>(&self, peer: &Peer, _: RangeInclusive<i16>, request: C) -> Called<C::Response>
     where
         C: Call<Response: Send> + Send + 'static,
     {
@@ -240,7 +240,7 @@ impl World for MirrorWorld {
                 Box::pin(self.ask_source(id, C::API, &request)).await
             }
         };
-        Ok(*answer?.downcast().expect("it is the answer to this request"))
+        Ok(*answer.map_err(CallError::Failed)?.downcast().expect("it is the answer to this request"))
     }
 
     fn image(&self) -> Arc<Image> {
