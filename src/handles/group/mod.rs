@@ -117,7 +117,8 @@ pub enum GroupEvent {
     /// partitions to other members.
     Revoked(Vec<u32>),
     /// These partitions were already reassigned, because the coordinator considered this member dead. Their new owners
-    /// resume at the last commit, so the records after that commit are processed again.
+    /// resume at the last commit, so the records after that commit are processed again. They can include revoked
+    /// partitions that were lost before [`Group::next`] released them.
     Lost(Vec<u32>),
     /// The next records of one of this member's partitions.
     Records(Records),

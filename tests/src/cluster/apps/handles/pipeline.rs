@@ -69,7 +69,8 @@ impl Member {
             .transpose()
             .inspect_err(|error| program.expect("a member", error, &[]))?;
         event.iter().for_each(|event| program.env.tell(|| format!("a member of {program} gets {event:?}")));
-        let unreleased = if event.is_some() { std::mem::take(revoked) } else { Vec::new() };
+        // Even a read that ends without an event releases them. A loss from before it is reported at once.
+        let unreleased = std::mem::take(revoked);
         let is_sound = match &event {
             Some(GroupEvent::Assigned(new)) => {
                 new.iter().all(|partition| owned.insert(*partition, None).is_none())
