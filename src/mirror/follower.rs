@@ -474,6 +474,22 @@ impl<W: World> Follower<W> {
         Ok(self.note(CopyNote::Sealed).await?)
     }
 
+    /// Panics if the follower's state contradicts itself.
+    pub fn check_invariants(&self) {
+        let state = self.state.borrow();
+        assert!(state.start <= state.committed, "only what is committed is trimmed");
+        assert!(state.committed <= state.next, "only what was fetched is committed");
+        assert!(state.uncommitted_bytes <= self.node.uncommitted_bytes.get(), "the node counts each batch");
+        if matches!(state.stage, Stage::Unchecked | Stage::Fetching) {
+            assert_eq!(self.phase, CopyPhase::Copying, "a promotion fetches nothing");
+            assert!(state.place.is_some(), "an attempt knows where to fetch");
+            let is_appending = state.committed < state.next;
+            assert_eq!(state.uncommitted_bytes > 0, is_appending, "only appends under way hold memory");
+            let is_compared = state.stage == Stage::Fetching && state.last.is_none();
+            assert!(is_compared || !is_appending, "the histories are compared before an append");
+        }
+    }
+
     pub fn problem(&self) -> Option<String> {
         let state = self.state.borrow();
         (state.failures > FAILURES_UNTOLD).then(|| state.problem.clone())

@@ -230,6 +230,13 @@ impl<W: World> NodeMirrors<W> {
         }
     }
 
+    /// Panics if the state of a partition's follower contradicts itself.
+    pub fn check_invariants(&self) {
+        for mirror in self.running.borrow().iter() {
+            mirror.followers.borrow().values().for_each(|follower| follower.check_invariants());
+        }
+    }
+
     /// [`status::of`] joins the reports of all nodes.
     pub fn report(&self) -> Vec<NodeReport> {
         self.tick();

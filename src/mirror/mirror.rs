@@ -37,7 +37,7 @@ enum Job {
 pub struct Mirror<W> {
     pub(crate) node: Rc<Node<W>>,
     pub source: Rc<Source>,
-    followers: RefCell<BTreeMap<PartitionId, Rc<Follower<W>>>>,
+    pub(crate) followers: RefCell<BTreeMap<PartitionId, Rc<Follower<W>>>>,
     pub throttle: Throttle,
     fetchers: RefCell<Vec<Peer>>,
     /// The metadata that `followers` follow.

@@ -24,6 +24,7 @@ pub struct QueueLimits {
     pub(crate) piece_bytes: usize,
     /// The ledger is replaced by a snapshot when it has this size, and four times that of the last snapshot.
     pub(crate) ledger_bytes: usize,
+    pub(crate) has_checks: bool,
 }
 
 impl QueueLimits {
@@ -41,6 +42,7 @@ impl QueueLimits {
         range_offsets: 4096,
         piece_bytes: 128 << 10,
         ledger_bytes: 512 << 10,
+        has_checks: false,
     };
 
     /// A test reaches these with a few hundred records.
@@ -57,10 +59,17 @@ impl QueueLimits {
         range_offsets: 16,
         piece_bytes: 96,
         ledger_bytes: 4 << 10,
+        has_checks: false,
     };
 
     /// For a test of what a node does in a cluster with older releases.
     pub const SMALL_WITHOUT_PAGES: Self = Self { has_pages: false, ..Self::SMALL };
+
+    /// Makes a queue check its invariants in each turn.
+    #[doc(hidden)]
+    pub const fn checked(self) -> Self {
+        Self { has_checks: true, ..self }
+    }
 
     /// Returns the size of the largest record that is copied into a page.
     pub(crate) fn copy_bytes(&self) -> usize {

@@ -513,6 +513,9 @@ impl<C> GroupQueue<C> {
         at: (&str, PartitionId),
         out: &mut QueueOutputs<C>,
     ) -> Option<Instant> {
+        if cx.limits.has_checks {
+            self.window.check_invariants();
+        }
         let stored = &mut self.window.state.leader_epoch;
         *stored = self.spec.leader_epoch.max(*stored);
         self.window.has_newer_leader = *stored > self.spec.leader_epoch;

@@ -25,7 +25,7 @@ struct AcquisitionLock {
 }
 
 /// What happens once a change is stored.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Debug)]
 enum WindowEffect {
     Place(u64),
     /// Takes this `(key, offset)` out of its key's order.
@@ -90,6 +90,29 @@ impl DeliveryWindow {
         let mut window = Self { stored_next, state, key_order, deferred, rules, ..Self::default() };
         offsets.into_iter().for_each(|offset| window.place(cx, offset));
         window
+    }
+
+    /// Panics if a record is lost between the sets, or is in the wrong one. It visits every slot.
+    pub fn check_invariants(&self) {
+        let (slots, timed) = (self.state.slots(), self.not_due.iter().chain(&self.parkable));
+        let sets = [&self.ready, &self.dying, &self.parking, &self.unread, &self.blocked];
+        let mut placed = Vec::from_iter(timed.map(|(_, offset)| *offset));
+        placed.extend(sets.into_iter().flatten().chain(self.held.keys()));
+        placed.sort_unstable();
+        assert!(placed.is_sorted_by(|a, b| a < b), "a record waits for one thing");
+        assert!(placed.iter().all(|offset| slots.contains_key(offset)), "no finished record waits");
+        for (&offset, slot) in slots {
+            let is_changing = || {
+                [&self.unwritten, &self.writing].iter().any(|all| all.contains(&WindowEffect::Place(offset)))
+            };
+            assert!(placed.binary_search(&offset).is_ok() || is_changing(), "no record is forgotten");
+            assert!(offset < self.state.next, "only a record that was read has a slot");
+            assert!(slot.key.is_none_or(|key| self.key_order.contains(&(key, offset))), "keys are ordered");
+        }
+        let is_behind = |at: &u64| slots[at].key.is_some_and(|key| self.first_of(key) != Some(*at));
+        assert!(self.blocked.iter().all(is_behind), "only an earlier record of its key blocks a record");
+        assert_eq!(self.locks_by_worker.values().sum::<usize>(), self.held.len(), "locks are counted");
+        assert_eq!(self.deferred.len(), self.state.deferred().len(), "each deferred range has a time");
     }
 
     pub fn bytes(&self) -> usize {

@@ -312,6 +312,12 @@ impl Control {
         self.coordinators.groups().offsets()
     }
 
+    /// Panics if the group coordinator's state contradicts itself.
+    #[doc(hidden)]
+    pub fn check_invariants(&self) {
+        self.coordinators.groups().check_invariants();
+    }
+
     /// Returns this node's id.
     pub fn node(&self) -> NodeId {
         self.config.register.node

@@ -8,6 +8,7 @@
 //! of the offsets topic. When another node becomes the leader of a slot, this node unloads the slot's groups.
 
 mod copied;
+mod invariants;
 mod memory;
 mod removal;
 mod sessions;

@@ -50,6 +50,10 @@ fn arc(rank: usize, members: usize, partitions: usize) -> impl Iterator<Item = u
 }
 
 impl LiveShareGroup {
+    pub fn bytes(&self) -> usize {
+        self.members.values().map(|member| member.bytes).sum()
+    }
+
     pub fn members(&self) -> usize {
         self.members.len()
     }

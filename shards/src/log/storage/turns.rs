@@ -22,6 +22,7 @@ const WALL_CLOCK_RECHECK: Duration = Duration::from_secs(60);
 pub(super) struct Turns {
     next_tick: Instant,
     has_checks: bool,
+    checks_logs: bool,
     /// Whether a job had a timer when the storage fell asleep.
     had_timers: bool,
     /// Whether the last poll has woken no job and changed nothing, so that another one would find no work either.
@@ -73,9 +74,10 @@ impl Turns {
 
 impl Storage {
     /// Makes each poll assert that the jobs that were not woken have nothing to do, as it does in a debug build.
+    /// A poll that asks all jobs then also checks the invariants of each log.
     #[doc(hidden)]
     pub fn check_wake_ups(&mut self) {
-        self.turns.has_checks = true;
+        (self.turns.has_checks, self.turns.checks_logs) = (true, true);
     }
 
     /// Whether the deadlines of the jobs depend on nothing but their own state and the wall clock.
@@ -90,6 +92,9 @@ impl Storage {
         let asks_all = !was_calm || self.turns.next_tick <= now;
         if asks_all {
             self.turns.next_tick = now + SLOW_TICK;
+            if self.turns.checks_logs {
+                self.core.logs.iter_mut().for_each(|log| log.check_invariants());
+            }
         }
         let walk = &mut Walk { replicas, asks_all, has_woken: false };
         self.give_turn(walk, Job::Rolls);

@@ -95,14 +95,20 @@ pub fn reply_of(answer: &Answer) -> (QueueReply, Bytes) {
 impl QueueLoad {
     pub fn new(env: &Rc<TaskEnv>) -> Rc<Self> {
         let (limits, bytes_max) = env.pick(&[
-            (&QueueLimits::USUAL, 1 << 20),
-            (&QueueLimits::SMALL, 1 << 20),
-            (&QueueLimits::SMALL, 12 << 10),
-            (&QueueLimits::SMALL, TINY_BYTES),
+            (&const { QueueLimits::USUAL.checked() }, 1 << 20),
+            (&const { QueueLimits::SMALL.checked() }, 1 << 20),
+            (&const { QueueLimits::SMALL.checked() }, 12 << 10),
+            (&const { QueueLimits::SMALL.checked() }, TINY_BYTES),
         ]);
         // Leaders that defer ranges alternate with those that turn them into runs.
         let without_pages = if bytes_max == 1 << 20 { env.pick(&[0, 700]) } else { 0 };
-        let of_node = |_| if env.chance(without_pages) { &QueueLimits::SMALL_WITHOUT_PAGES } else { limits };
+        let of_node = |_| {
+            if env.chance(without_pages) {
+                &const { QueueLimits::SMALL_WITHOUT_PAGES.checked() }
+            } else {
+                limits
+            }
+        };
         let limits = (0..env.config.nodes).map(of_node).collect();
         // An absence leaves a compacted partition with a single replica.
         let is_compacted = !env.config.absences && env.chance(150);

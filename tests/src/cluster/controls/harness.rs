@@ -208,6 +208,7 @@ impl ControlHarness {
             }
             outputs.push(output);
         }
+        control.check_invariants();
         Ok(outputs)
     }
 

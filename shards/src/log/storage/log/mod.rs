@@ -285,6 +285,27 @@ impl PartitionLog {
         self.start = self.start.min(self.end);
     }
 
+    /// Panics if the parts of the log contradict each other. It visits every segment, and every batch in memory.
+    pub fn check_invariants(&self) {
+        let Self { tail, segments, moved, compaction, work, .. } = self;
+        assert!(self.start <= self.end, "a log starts before its end");
+        assert!(moved.start <= moved.end, "the segments start before their end");
+        assert!(moved.lsn <= self.last, "only journal entries are moved");
+        assert!(self.cut > moved.lsn || moved.end <= self.end, "only a pending cut leaves segments too long");
+        assert!(tail.iter().is_sorted_by(|a, b| a.next <= b.base && a.lsn < b.lsn), "batches ascend");
+        assert!(tail.back().is_none_or(|last| last.next <= self.end), "the tail ends within the log");
+        assert!(tail.first_unmoved().is_none_or(|next| next.lsn > moved.lsn), "a replay skips no batch");
+        let unmoved_bytes: usize = tail.unmoved().map(|batch| batch.bytes.len()).sum();
+        assert_eq!(tail.unmoved_bytes(), unmoved_bytes as u64, "unmoved batches are counted");
+        assert!(segments.is_sorted_by(|a, b| a.end <= b.base), "segments do not overlap");
+        assert!(segments.last().is_none_or(|last| last.end <= moved.end), "segments hold only what is moved");
+        assert!(segments.active().is_none_or(|last| last.generation == 0), "only a plain segment grows");
+        assert_eq!(segments.bytes(), segments::bytes_of(segments), "segments are counted");
+        assert!(compaction.stored() <= compaction.cleaned(), "only what is compacted is stored as such");
+        assert!(compaction.cleaned() <= moved.end, "only segments are compacted");
+        assert!(work.task.is_some() || work.key == self.first_unmoved(), "unmoved entries are scheduled");
+    }
+
     /// Returns the files whose changes may not be durable. `None` stands for the folder.
     pub fn unsynced_files(&self) -> Vec<Option<FileName>> {
         let Unsynced { from, index, folder } = self.unsynced;

@@ -73,7 +73,7 @@ impl Segments {
     }
 }
 
-fn bytes_of(segments: &[SegmentMeta]) -> u64 {
+pub(super) fn bytes_of(segments: &[SegmentMeta]) -> u64 {
     segments.iter().map(|segment| segment.bytes).sum()
 }
 

@@ -55,7 +55,12 @@ impl MirrorLoad {
         let (memory_bytes, batch_bytes_max) = (env.pick(&[1000, 8000, 30_000]), env.config.batch_bytes_max);
         let settings = Settings { node: node_id(node), memory_bytes, batch_bytes_max, interval: 400 * MS };
         let mirrors = NodeMirrors::new(MirrorWorld { env, source: Rc::clone(&self.source), node }, settings);
-        self.env.spawn(Some(node), Rc::clone(&mirrors).run());
+        let (checked, mut run) = (Rc::clone(&mirrors), Box::pin(Rc::clone(&mirrors).run()));
+        let ticks = std::future::poll_fn(move |cx| {
+            checked.check_invariants();
+            run.as_mut().poll(cx)
+        });
+        self.env.spawn(Some(node), ticks);
         self.nodes.borrow_mut().insert(node, mirrors);
     }
 
