@@ -40,7 +40,7 @@ pub enum ErrorKind {
     Damaged,
     /// No response arrived in time.
     TimedOut,
-    /// The engine has stopped.
+    /// The engine has stopped, or the `Remote` is closed.
     Stopped,
     /// A queue is full, so the operation was not begun.
     Overloaded,
@@ -139,7 +139,7 @@ impl Error {
 
     #[doc(hidden)]
     pub fn stopped() -> Self {
-        Self::new(ErrorKind::Stopped, "the engine has stopped")
+        Self::new(ErrorKind::Stopped, "the engine has stopped, or the `Remote` is closed")
     }
 
     #[doc(hidden)]
