@@ -3,14 +3,10 @@
 //! `/bucket/restore` answers when it is done. With `?background`, which an older node ignores, it may answer with a
 //! [`RestoreProgress`] instead. `/bucket/restore/result` takes that, and answers likewise.
 
-use std::net::SocketAddr;
-
-use hyper::body::Incoming;
-use hyper::{Method, Request, Uri};
+use hyper::Uri;
 use serde_json::json;
 
-use super::operations::{read, respond};
-use super::{RouteResponse, cluster, not_allowed};
+use super::operations::read;
 use crate::control::membership::change::MembershipChangeError;
 use crate::page::AdminPage;
 use crate::runtime::bucket::RestoreProgress;
@@ -20,22 +16,11 @@ const RESULT: &str = "/bucket/restore/result";
 const VERIFY: &str = "/bucket/verify";
 pub(super) const ROUTES: [&str; 4] = [RESTORE, RESULT, VERIFY, "/bucket/resume"];
 
-pub(super) async fn change(
-    request: Request<Incoming>,
-    client: SocketAddr,
+pub(super) async fn carry_out(
     page: &AdminPage,
-) -> RouteResponse {
-    if request.method() != Method::POST {
-        return not_allowed("POST", "only POST is answered here\n");
-    }
-    let uri = request.uri().clone();
-    match cluster::authorize_and_read_body(request, client, cluster::BODY_BYTES_MAX).await {
-        Ok(body) => respond(carry_out(page, &uri, &body).await),
-        Err(refused) => refused,
-    }
-}
-
-async fn carry_out(page: &AdminPage, uri: &Uri, body: &[u8]) -> Result<String, MembershipChangeError> {
+    uri: &Uri,
+    body: &[u8],
+) -> Result<String, MembershipChangeError> {
     let bucket = page.local.bucket.as_ref();
     let bucket = bucket
         .ok_or_else(|| MembershipChangeError::refused("this node has no bucket: set `storage.remote.url`"))?;

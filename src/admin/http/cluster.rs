@@ -23,12 +23,12 @@ use highwater_shards::ids::NodeId;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Body;
 use hyper::header::{CONTENT_TYPE, ORIGIN};
-use hyper::{Request, StatusCode};
+use hyper::{Method, Request, StatusCode};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::{RouteResponse, typed};
+use super::{RouteResponse, not_allowed, typed};
 use crate::config::HostPort;
 use crate::control::membership::change::{Change, MembershipChangeError, MembershipChangeResult};
 use crate::metadata::image::Endpoint;
@@ -95,7 +95,7 @@ pub(super) async fn change(path: &str, body: &[u8], commands: &mpsc::Sender<Comm
 /// Authorizes an admin request that changes state, and reads its body with a size limit and a timeout.
 ///
 /// - A client on another host must be logged in as a superuser.
-/// - The request must be JSON without an `Origin` header. This keeps web pages from making changes through a browser.
+/// - The request must POST JSON without an `Origin` header. This keeps web pages from making changes through a browser.
 ///
 /// The returned body is zeroed on drop, in case it contains secrets.
 pub(super) async fn authorize_and_read_body<B>(
@@ -107,6 +107,9 @@ where
     B: Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
+    if request.method() != Method::POST {
+        return Err(not_allowed("POST", "only POST is answered here\n"));
+    }
     if !is_local(client.ip()) && request.extensions().get::<super::guard::Superuser>().is_none() {
         return Err(refused(StatusCode::FORBIDDEN, "changes are accepted only from the node's own host"));
     }

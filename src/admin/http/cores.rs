@@ -5,21 +5,16 @@
 //! | `GET /cluster/cores` | | each node's replicas with their `core`, and the `planned` one that would even them out |
 //! | `/partitions/move-core` | `{"node": 1, "moves": [{"topic": "t", "partition": 0, "core": 2}]}` | `{"errors": [null]}`, once each has moved or is given up |
 
-use std::net::SocketAddr;
-
 use highwater_shards::ids::{NodeId, PartitionIndex, ShardId};
-use hyper::body::Incoming;
-use hyper::{Method, Request};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::operations::{read, respond};
-use super::{RouteResponse, cluster, not_allowed};
+use super::operations::read;
 use crate::control::membership::change::MembershipChangeError;
 use crate::page::AdminPage;
 
 pub(super) const MOVE: &str = "/partitions/move-core";
-const BODY_BYTES_MAX: usize = 64 << 10;
+pub(super) const BODY_BYTES_MAX: usize = 64 << 10;
 const MOVES_MAX: usize = 64;
 
 #[derive(Deserialize)]
@@ -37,21 +32,7 @@ struct CoreMoveEntry {
     core: ShardId,
 }
 
-pub(super) async fn change(
-    request: Request<Incoming>,
-    client: SocketAddr,
-    page: &AdminPage,
-) -> RouteResponse {
-    if request.method() != Method::POST {
-        return not_allowed("POST", "only POST is answered here\n");
-    }
-    match cluster::authorize_and_read_body(request, client, BODY_BYTES_MAX).await {
-        Ok(body) => respond(carry_out(page, &body).await),
-        Err(refused) => refused,
-    }
-}
-
-async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipChangeError> {
+pub(super) async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipChangeError> {
     let (CoreMovesBody { node, moves }, image) = (read(body)?, page.local.image());
     if !image.nodes.contains_key(&node) {
         return Err(MembershipChangeError::refused(format!("node {node} is not in the cluster")));

@@ -9,22 +9,19 @@
 //! [`DamageSurvey`]: crate::damage::DamageSurvey
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 use highwater_shards::ids::{NodeId, PartitionIndex};
-use hyper::body::Incoming;
-use hyper::{Method, Request};
 use serde::Deserialize;
 
+use super::RouteResponse;
 use super::operations::{read, respond};
-use super::{RouteResponse, cluster, not_allowed};
 use crate::control::membership::change::MembershipChangeError;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::page::{AdminPage, RepairCommand};
 
 const VERIFY: &str = "/logs/verify";
-const BODY_BYTES_MAX: usize = 4 << 20;
+pub(super) const BODY_BYTES_MAX: usize = 4 << 20;
 
 type RepairCommands = BTreeMap<NodeId, RepairCommand>;
 
@@ -51,19 +48,9 @@ pub(super) async fn look(page: &AdminPage) -> RouteResponse {
     respond(survey(page, |_| Ok(RepairCommands::new())).await)
 }
 
-pub(super) async fn change(
-    request: Request<Incoming>,
-    client: SocketAddr,
-    page: &AdminPage,
-) -> RouteResponse {
-    if request.method() != Method::POST {
-        return not_allowed("POST", "only POST is answered here\n");
-    }
-    let commands = if request.uri().path() == VERIFY { checks } else { losses };
-    match cluster::authorize_and_read_body(request, client, BODY_BYTES_MAX).await {
-        Ok(body) => respond(survey(page, |image| commands(image, &body)).await),
-        Err(refused) => refused,
-    }
+pub(super) async fn change(page: &AdminPage, path: &str, body: &[u8]) -> RouteResponse {
+    let commands = if path == VERIFY { checks } else { losses };
+    respond(survey(page, |image| commands(image, body)).await)
 }
 
 async fn survey(

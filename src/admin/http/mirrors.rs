@@ -1,21 +1,18 @@
 //! The route behind the commands of `highwater mirror` that change something. `GET /cluster/mirrors` has the status.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use highwater_mirror::Order;
-use hyper::body::Incoming;
-use hyper::{Method, Request};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::operations::{read, respond};
-use super::{CONNECTION_TIME_MAX, RouteResponse, cluster, not_allowed};
+use super::CONNECTION_TIME_MAX;
+use super::operations::read;
 use crate::control::membership::change::MembershipChangeError;
 use crate::page::AdminPage;
 
 pub(super) const ROUTE: &str = "/mirrors";
-const BODY_BYTES_MAX: usize = 256 << 10;
+pub(super) const BODY_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Deserialize)]
 struct TimedOrder {
@@ -23,21 +20,7 @@ struct TimedOrder {
     timeout_ms: u64,
 }
 
-pub(super) async fn change(
-    request: Request<Incoming>,
-    client: SocketAddr,
-    page: &AdminPage,
-) -> RouteResponse {
-    if request.method() != Method::POST {
-        return not_allowed("POST", "only POST is answered here\n");
-    }
-    match cluster::authorize_and_read_body(request, client, BODY_BYTES_MAX).await {
-        Ok(body) => respond(carry_out(page, &body).await),
-        Err(refused) => refused,
-    }
-}
-
-async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipChangeError> {
+pub(super) async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipChangeError> {
     let TimedOrder { order, timeout_ms } = read(body)?;
     if let Order::Create(_) = order {
         // Any node may come to lead a copy.

@@ -45,7 +45,7 @@ use crate::metadata::image::DiskId;
 use crate::raft::Status;
 use crate::runtime::{Command, Snapshot, ask};
 use guard::AdminGuard;
-use operations::AdminOperation;
+use operations::{AdminOperation, respond};
 
 /// Maximum number of open connections. Further connections wait to be accepted.
 const CONNECTIONS_MAX: usize = 32;
@@ -75,6 +75,7 @@ const INDEX: &str = "Highwater\n\n\
     /cluster  the cluster in short, as JSON; `highwater cluster` changes it\n\
     /members  who is alive as this node sees it, as JSON; `highwater members keys` changes the keys of gossip\n";
 
+type PostedBody = zeroize::Zeroizing<Vec<u8>>;
 type RouteResponse = Response<Full<Bytes>>;
 
 /// Serves admin requests until the runtime ends.
@@ -170,26 +171,32 @@ async fn answer(
     commands: &mpsc::Sender<Command>,
     page: &AdminPage,
 ) -> RouteResponse {
-    let path = request.uri().path();
+    let uri = &request.uri().clone();
+    let path = uri.path();
     if cluster::is_change(path) || members::is_change(path) || AdminOperation::of(path).is_some() {
         return change(request, client, commands).await;
     }
     if damage::is_change(path) {
-        return damage::change(request, client, page).await;
+        let route = |body: PostedBody| async move { damage::change(page, path, &body).await };
+        return post(request, client, damage::BODY_BYTES_MAX, route).await;
     }
     #[cfg(feature = "remote")]
     if bucket::ROUTES.contains(&path) {
-        return bucket::change(request, client, page).await;
+        let route = |body: PostedBody| async move { respond(bucket::carry_out(page, uri, &body).await) };
+        return post(request, client, cluster::BODY_BYTES_MAX, route).await;
     }
     #[cfg(feature = "mirror")]
     if path == mirrors::ROUTE {
-        return mirrors::change(request, client, page).await;
+        let route = |body: PostedBody| async move { respond(mirrors::carry_out(page, &body).await) };
+        return post(request, client, mirrors::BODY_BYTES_MAX, route).await;
     }
     if path == set_aside::ROUTE {
-        return set_aside::change(request, client, page).await;
+        let route = |body: PostedBody| async move { respond(set_aside::carry_out(page, &body).await) };
+        return post(request, client, set_aside::BODY_BYTES_MAX, route).await;
     }
     if path == cores::MOVE {
-        return cores::change(request, client, page).await;
+        let route = |body: PostedBody| async move { respond(cores::carry_out(page, &body).await) };
+        return post(request, client, cores::BODY_BYTES_MAX, route).await;
     }
     if request.method() != Method::GET && request.method() != Method::HEAD {
         return not_allowed("GET, HEAD", "only GET is answered here\n");
@@ -213,23 +220,23 @@ async fn answer(
             return cluster::refused(status, &why);
         }
         if balance::is_route(path) {
-            return operations::respond(balance::look(path, commands).await);
+            return respond(balance::look(path, commands).await);
         }
         #[cfg(feature = "mirror")]
         if path == "/cluster/mirrors" {
-            return operations::respond(Ok(serde_json::json!(page.mirrors().await).to_string()));
+            return respond(Ok(serde_json::json!(page.mirrors().await).to_string()));
         }
         if path == "/cluster/cores" {
-            return operations::respond(Ok(page.placement().await));
+            return respond(Ok(page.placement().await));
         }
         if path == "/cluster/hosts" {
-            return operations::respond(page.hosts_json().await.ok_or_else(operations::stopping));
+            return respond(page.hosts_json().await.ok_or_else(operations::stopping));
         }
         if path == "/cluster/space" {
-            return operations::respond(Ok(page.space_json().await));
+            return respond(Ok(page.space_json().await));
         }
         if path == "/cluster/links" {
-            return operations::respond(Ok(page.links_json().await));
+            return respond(Ok(page.links_json().await));
         }
         if path == "/cluster/services" {
             return typed(StatusCode::OK, "application/json", page.services(String::new()).await);
@@ -298,9 +305,6 @@ where
     B: Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    if request.method() != Method::POST {
-        return not_allowed("POST", "only POST is answered here\n");
-    }
     let path = request.uri().path().to_owned();
     let operation = AdminOperation::of(&path);
     let bytes_max = operation.map_or(cluster::BODY_BYTES_MAX, AdminOperation::body_bytes_max);
@@ -309,6 +313,19 @@ where
         (Ok(body), Some(operation)) => operation.answer(&body, commands).await,
         (Ok(body), None) if members::is_change(&path) => members::change(&path, body, commands).await,
         (Ok(body), None) => cluster::change(&path, &body, commands).await,
+    }
+}
+
+/// Hands the body of an authorized POST to `route`, and refuses any other request.
+async fn post<F: Future<Output = RouteResponse>>(
+    request: Request<Incoming>,
+    client: SocketAddr,
+    bytes_max: usize,
+    route: impl FnOnce(PostedBody) -> F,
+) -> RouteResponse {
+    match cluster::authorize_and_read_body(request, client, bytes_max).await {
+        Ok(body) => route(body).await,
+        Err(refused) => refused,
     }
 }
 

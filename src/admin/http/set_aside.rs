@@ -5,22 +5,17 @@
 //! |---|---|---|
 //! | `/logs/set-aside` | `{"node": 1, "folder": "NAME.set-aside", "order": "list"}` | see [`SetAsideRequest`] |
 
-use std::net::SocketAddr;
-
 use highwater_shards::ids::NodeId;
-use hyper::body::Incoming;
-use hyper::{Method, Request};
 use serde::Deserialize;
 
-use super::operations::{read, respond};
-use super::{RouteResponse, cluster, not_allowed};
+use super::operations::read;
 use crate::config::AdminMessages;
 use crate::control::membership::change::MembershipChangeError;
 use crate::page::AdminPage;
 use crate::set_aside::{SetAsideRequest, partition_of};
 
 pub(super) const ROUTE: &str = "/logs/set-aside";
-const BODY_BYTES_MAX: usize = 64 << 10;
+pub(super) const BODY_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -30,21 +25,7 @@ struct SetAsideBody {
     order: SetAsideRequest,
 }
 
-pub(super) async fn change(
-    request: Request<Incoming>,
-    client: SocketAddr,
-    page: &AdminPage,
-) -> RouteResponse {
-    if request.method() != Method::POST {
-        return not_allowed("POST", "only POST is answered here\n");
-    }
-    match cluster::authorize_and_read_body(request, client, BODY_BYTES_MAX).await {
-        Ok(body) => respond(carry_out(page, &body).await),
-        Err(refused) => refused,
-    }
-}
-
-async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipChangeError> {
+pub(super) async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipChangeError> {
     let SetAsideBody { node, folder, order } = read(body)?;
     let partition = partition_of(&folder)
         .ok_or_else(|| MembershipChangeError::refused("no set-aside folder has this name"))?;
