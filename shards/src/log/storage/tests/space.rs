@@ -242,9 +242,9 @@ fn an_idle_journal_shrinks_once_the_moves_that_a_partial_checkpoint_left_have_ro
     node.fill(10, 8 * FILE_BYTES as u64);
     node.idle(15);
     node.keep_only(3);
-    node.rig.disk.refuses_moves = true;
-    for _ in 0..20 {
-        node.rig.append(0, 15_000, Urgency::Sync).unwrap();
+    (node.rig.disk.size, node.rig.disk.refuses_moves) = (None, true);
+    while node.rig.storage.stats().unmoved_bytes < 300_000 {
+        node.rig.append(0, 7000, Urgency::Sync).unwrap();
         node.settle();
     }
     let before = node.rig.storage.stats().checkpoints;
