@@ -73,6 +73,13 @@ fn adopted_files_survive_a_kill_and_another_shard_count() {
     if !can_link {
         return;
     }
+    for (index, is_damaged) in [("", false), ("no index", true)] {
+        std::fs::write(adopted_files(&home)[0].with_extension("index"), index).unwrap();
+        let node = home.start();
+        check(&home, records);
+        assert!(node.stop().success());
+        assert_eq!(std::fs::read_to_string(&home.log).unwrap().contains("it from its segment"), is_damaged);
+    }
     let file = std::fs::OpenOptions::new().write(true).open(&adopted_files(&home)[0]).unwrap();
     file.write_all_at(&[0xff; 8192], 500_000).unwrap();
     let (is_whole, report) = inspect(&home);

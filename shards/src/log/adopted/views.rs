@@ -211,12 +211,20 @@ impl AdoptedReads {
         result: Result<Bytes, DiskError>,
         wall_ms: i64,
     ) -> AdoptedReadStep {
+        // A crash or a full disk can leave an index unwritten.
+        let is_unwritten = matches!(result.as_ref().map(Bytes::len), Ok(0) | Err(DiskError::Missing));
         let (name, bytes) = (read.name, result.unwrap_or_default());
         if let Some(layout) = Layout::parse(&name, &bytes) {
             return self.keep_layout(read, layout);
         }
         if bytes.len() == len as usize && len < LAYOUT_BYTES_MAX {
             return self.issue(read, ViewDiskRead::Layout { len: len * 4 });
+        }
+        if !is_unwritten {
+            tracing::warn!(
+                partition = %name.partition, index = %name,
+                "the index is damaged; rebuilding it from its segment"
+            );
         }
         let layout =
             Box::new(LayoutBuilder::new(SegmentHeader { name, begun_ms: wall_ms }, self.extent_bytes));
@@ -248,10 +256,6 @@ impl AdoptedReads {
             let len = self.extent_bytes.max(u32::try_from(need).expect("a chunk fits one read"));
             return self.issue(read, ViewDiskRead::Scan { scan, layout, len });
         }
-        tracing::warn!(
-            partition = %read.name.partition, index = %read.name,
-            "the index is missing or damaged; rebuilt it from its segment"
-        );
         self.keep_layout(read, layout.finish())
     }
 
