@@ -259,6 +259,7 @@ fn under_a_hidden_quota_a_node_names_it_starts_and_frees_space() {
             node = home.start();
         }
         wait_for_cause(&home, "a disk quota has run out");
+        wait_for("the needed room in the log", || node.log_text().contains("needed_bytes=").then_some(()));
         writer.delete_logs(&home);
         writer.check_recovery(from_ref(&home));
         assert!(node.stop().success());

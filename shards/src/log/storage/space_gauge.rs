@@ -178,6 +178,7 @@ impl SpaceGauge {
         let (shared, level_before, levels_before) = (&*space.0, self.level, self.levels);
         // If the file system does not tell, writes find out.
         let rooms = result.unwrap_or_else(|_| self.disks.map(|_| DiskRoom::reported(u64::MAX)));
+        let needed_bytes = self.trial_bytes.journal.max(self.trial_bytes.partitions).unwrap_or(0);
         let new_shortage = self.end_trials(now, &space, rooms);
         let (completed, journal_disk) = (self.completed_bytes, self.disks.journal);
         let for_partitions =
@@ -199,6 +200,7 @@ impl SpaceGauge {
         if let Some(shortage) = new_shortage {
             tracing::error!(
                 free_bytes,
+                needed_bytes,
                 "disk full: producers are refused, because {shortage}; delete a topic, lower a retention or {}",
                 shortage.remedy()
             );
