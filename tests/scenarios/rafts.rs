@@ -30,7 +30,7 @@ fn the_raft_group_keeps_every_rule_and_every_path_is_reached() {
 
 #[test]
 fn a_cluster_on_far_links_has_no_election_and_no_fencing_until_a_node_fails() {
-    check_determinism(0..1, |seed| rafts::regions::run(seed, false).hash);
+    check_determinism(0..2, |seed| (rafts::regions::run(seed, false).hash, ()));
     for seed in 0..share_of(30) {
         assert_eq!(rafts::regions::run(seed, false).violation, None, "seed {seed}");
     }
