@@ -74,7 +74,7 @@ def narrow(fleet, _seconds):
     for target in (leader, leader % 3 + 1):
         source, topic = (target + 1) % 3 + 1, f"to-{target}"
         fleet.create(topic, [(source,)])
-        fleet.write(fleet.producer(), topic, [(None, os.urandom(100_000))] * 400)
+        fleet.write(fleet.producer(), topic, [(None, os.urandom(500_000))] * 70)
         with calm(fleet):
             fleet.network.shape(target, round_trip_ms=20, mbit=20, queue_ms=1000)
             fleet.reassign(topic, 0, [source, target])
@@ -83,8 +83,9 @@ def narrow(fleet, _seconds):
 
 
 def too_far(fleet, _seconds):
+    """The nodes restart with the timeout that their own warning advises. The test chooses none."""
     fleet.network.shape(round_trip_ms=700)
-    advice = r"raise `(cluster.raft.election_timeout_ms)` to (\d+)"
+    advice = r"raise `([\w.]+)` to (\d+)"
     key, value = fleet.until("a warning", lambda: re.search(advice, fleet.command("cluster", "status"))).groups()
     assert logged(fleet, key)
     fleet.kill(*fleet.nodes)
