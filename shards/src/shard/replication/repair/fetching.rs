@@ -12,6 +12,7 @@ use crate::batch;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
+use crate::round_trip::slack_for_bytes;
 use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 use crate::sort;
 use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage, ReplicaLogInfo};
@@ -31,6 +32,8 @@ pub(super) struct RepairFetch {
     covers_all_replicas: bool,
     /// The first offset in the range that one of those who answered may have.
     resumes: Offset,
+    /// How long each may take to answer.
+    timeout: Duration,
 }
 
 /// A range that no replica has supplied. It goes to [`Repairs::give_up`], unless the log is truncated before it.
@@ -72,6 +75,7 @@ impl Repairs {
             sources,
             stale,
             covers_all_replicas,
+            timeout: RESPONSE_TIMEOUT + slack_for_bytes(core.slack, SUPPLY_BYTES),
         });
         if job.is_aside {
             read_aside(replicas, slot, range);
@@ -99,9 +103,7 @@ impl Repairs {
         match core.streams.encoder_for(conn) {
             Some(encoder) => {
                 encoder.repair(handle, RepairMessage::RangeRequest(want));
-                let slack =
-                    crate::round_trip::slack_for_bytes(core.slack, super::super::supplying::SUPPLY_BYTES);
-                core.timers.set(ReplicationTimer::RangeRequest, core.now + RESPONSE_TIMEOUT + slack);
+                core.timers.set(ReplicationTimer::RangeRequest, core.now + fetch.timeout);
                 None
             }
             None => self.on_range_timeout(core, replicas),
@@ -116,7 +118,8 @@ impl Repairs {
     ) -> Option<MissingRange> {
         let job = self.job.as_mut()?;
         // The rest after a repair in vain spares the disk, which was idle during the wait.
-        job.began = (job.began + RESPONSE_TIMEOUT).min(core.now);
+        let waited = job.fetch.as_ref().map_or(RESPONSE_TIMEOUT, |fetch| fetch.timeout);
+        job.began = (job.began + waited).min(core.now);
         let fetch = job.fetch.as_mut()?;
         fetch.sources.pop();
         fetch.covers_all_replicas = false;
