@@ -13,6 +13,16 @@ CI = Path(__file__).resolve().parents[1]
 PLAN = "first tools\nfirst tests\nmain unit\nbeside lint\nlast smoke\nrelease a\nrelease b:1\nrelease b:2\n"
 STEP = '#!/bin/bash\n[ "$1" = tools ] || echo "$1" >> target/ran\n[ ! -e "target/$1" ] || . "target/$1"\n'
 ENV = {"PATH": os.environ["PATH"]}
+# On a busy machine a step can run before the call that starts it has returned.
+LATE_START = """
+import os, subprocess
+start = subprocess.Popen.__init__
+def late(self, command, **options):
+    start(self, command, **options)
+    while command[-1] == "a" and not os.path.exists("target/sent"):
+        os.sched_yield()
+subprocess.Popen.__init__ = late
+"""
 
 
 class Repository(unittest.TestCase):
@@ -94,6 +104,12 @@ class Release(Repository):
         self.root /= "target/clone"
         self.call(".ci/release 600", ran="b:2")
         self.call(".ci/release --status", ran="")
+
+    def test_an_interrupt_while_a_step_starts_ends_its_processes(self):
+        self.write("target/sitecustomize.py", LATE_START)
+        self.write("target/a", 'exec 9> target/lock; flock 9; kill $PPID; touch target/sent; sleep 500; touch target/outlived')
+        self.assertIn("interrupted", self.call("env PYTHONPATH=target .ci/release 600", 1, ran="a"))
+        self.check_nothing_outlives()
 
     def test_the_limit_of_time_ends_a_step(self):
         self.write("target/a", "sleep 500")
