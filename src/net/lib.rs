@@ -12,26 +12,18 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use highwater_metadata::image::{Endpoint, Incarnation};
-//! use highwater_net::auth::{DiskId, PeerIdentity, Secret, VERSION};
-//! use highwater_net::peers::{Config, Options, Peers};
-//! use highwater_net::{Class, Network as _};
-//! use highwater_shards::ids::NodeId;
+//! # mod highwater { pub use {highwater_net as net, highwater_shards as shards}; }
+//! use highwater::net::auth::Secret;
+//! use highwater::net::peers::{Config, Peers};
+//! use highwater::net::{Class, Network as _};
+//! use highwater::shards::ids::NodeId;
 //!
 //! let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 //! tokio::task::LocalSet::new().block_on(&runtime, async {
-//!     let start = |id: u32, listener| {
-//!         let (node, disk) = (NodeId(id), DiskId(id.into()));
-//!         let me = PeerIdentity { node, disk, cluster: None, incarnation: Incarnation(1), version: VERSION };
-//!         let secret = Secret::new(b"16 bytes or more of secret");
-//!         let config = Config::default();
-//! #       let long = Duration::from_secs(60);
-//! #       let config = Config { connect_timeout: long, handshake_timeout: long, silence_max: long, ..config };
-//!         secret.map(|secret| Peers::start_with(config, Options::default(), secret, me, listener))
-//!     };
-//!     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-//!     let at = Endpoint { host: "127.0.0.1".into(), port: listener.local_addr()?.port() };
-//!     let (_server, mut calls) = start(1, Some(listener))?;
+//!     let (config, secret, any_port) = (Config::default(), b"16 bytes or more of secret", "127.0.0.1:0".parse()?);
+//! #   let long = Duration::from_secs(60);
+//! #   let config = Config { connect_timeout: long, handshake_timeout: long, silence_max: long, ..config };
+//!     let (_server, mut calls, at) = Peers::bind(config.clone(), Secret::new(secret)?, NodeId(1), any_port).await?;
 //!     tokio::task::spawn_local(async move {
 //!         while let Some(call) = calls.recv().await {
 //!             let answer = format!("{} bytes from node {}", call.body.len(), call.from);
@@ -40,7 +32,7 @@
 //!     });
 //!
 //!     // The first call opens the connection, and later ones share it. Kinds from 0x0400 on are free.
-//!     let (client, _) = start(2, None)?;
+//!     let (client, ..) = Peers::bind(config, Secret::new(secret)?, NodeId(2), any_port).await?;
 //!     client.set_peer(NodeId(1), at);
 //!     let answer = client.call(NodeId(1), Class::Append, 0x0400, "hello".into(), Duration::from_secs(60)).await?;
 //!     assert_eq!(answer, "5 bytes from node 2");

@@ -8,9 +8,8 @@
 //! use std::io;
 //! use std::time::Duration;
 //!
-//! use highwater::metadata::image::{Endpoint, Incarnation};
-//! use highwater::net::auth::{DiskId, PeerIdentity, Secret, VERSION};
-//! use highwater::net::peers::{Config, Options, Peers};
+//! use highwater::net::auth::Secret;
+//! use highwater::net::peers::{Config, Peers};
 //! use highwater::replication::{Assignment, Entry, Log, Manager};
 //! use highwater::shards::ids::NodeId;
 //!
@@ -36,11 +35,8 @@
 //! tokio::task::LocalSet::new().block_on(&runtime, async {
 //!     let (nodes, mut networks, mut managers) = (vec![NodeId(1), NodeId(2)], Vec::new(), Vec::new());
 //!     for node in nodes.clone() {
-//!         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-//!         let at = Endpoint { host: "127.0.0.1".into(), port: listener.local_addr()?.port() };
-//!         let me = PeerIdentity { node, disk: DiskId(node.0.into()), cluster: None, incarnation: Incarnation(1), version: VERSION };
 //!         let secret = Secret::new(b"16 bytes or more of secret")?;
-//!         let (peers, mut calls) = Peers::start_with(Config::default(), Options::default(), secret, me, Some(listener));
+//!         let (peers, mut calls, at) = Peers::bind(Config::default(), secret, node, "127.0.0.1:0".parse()?).await?;
 //!         let manager = Manager::new(node, peers.clone(), Duration::from_secs(10));
 //!         let serving = manager.clone();
 //!         tokio::task::spawn_local(async move {
@@ -99,6 +95,7 @@ const PROPOSE_EVERY: Duration = Duration::from_millis(100);
 /// The replicas of one node, each under a number that is the same on all nodes. Clones are the same manager. Its replicas
 /// stop when the last one is dropped.
 #[non_exhaustive]
+#[doc(alias = "ReplicationManager")]
 pub struct Manager<L, N>(Rc<ManagerShared<L, N>>);
 
 struct ManagerShared<L, N> {

@@ -12,6 +12,7 @@
 //! handshake ([`streams`]).
 
 mod accept;
+mod bind;
 mod channel;
 mod config;
 mod connection;

@@ -10,37 +10,25 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use highwater_metadata::image::{Endpoint, Incarnation};
-//! use highwater_net::auth::{DiskId, PeerIdentity, Secret, VERSION};
-//! use highwater_net::peers::quic::{QuicOptions, SharedSocket};
-//! use highwater_net::peers::{Config, Options, Peers};
-//! use highwater_net::{Class, Network as _};
-//! use highwater_shards::ids::NodeId;
+//! # mod highwater { pub use {highwater_net as net, highwater_shards as shards}; }
+//! use highwater::net::auth::Secret;
+//! use highwater::net::peers::{Config, Peers};
+//! use highwater::net::{Class, Network as _};
+//! use highwater::shards::ids::NodeId;
 //!
 //! let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 //! tokio::task::LocalSet::new().block_on(&runtime, async {
-//!     let start = |id: u32, listener| {
-//!         let me = PeerIdentity { node: NodeId(id), disk: DiskId(id.into()), cluster: None, incarnation: Incarnation(1), version: VERSION };
-//!         let secret = Secret::new(b"16 bytes or more of secret")?;
-//!         let config = Config::default();
-//! #       let long = Duration::from_secs(60);
-//! #       let config = Config { connect_timeout: long, handshake_timeout: long, silence_max: long, ..config };
-//!         let (peers, calls) = Peers::start_with(config, Options::default(), secret, me, listener);
-//!         let udp = std::net::UdpSocket::bind("127.0.0.1:0")?;
-//!         let options = QuicOptions { port: udp.local_addr()?.port(), uses_bbr: false, early_kinds: &[] };
-//!         peers.serve_quic(SharedSocket::new(udp)?.into(), options)?;
-//!         Ok::<_, Box<dyn std::error::Error>>((peers, calls))
-//!     };
-//!     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-//!     let at = Endpoint { host: "127.0.0.1".into(), port: listener.local_addr()?.port() };
-//!     let (_server, mut calls) = start(1, Some(listener))?;
+//!     let (config, secret, any_port) = (Config::default(), b"16 bytes or more of secret", "127.0.0.1:0".parse()?);
+//! #   let long = Duration::from_secs(60);
+//! #   let config = Config { connect_timeout: long, handshake_timeout: long, silence_max: long, ..config };
+//!     let (_server, mut calls, at) = Peers::bind_quic(config.clone(), Secret::new(secret)?, NodeId(1), any_port).await?;
 //!     tokio::task::spawn_local(async move {
 //!         while let Some(call) = calls.recv().await {
 //!             call.answer("pong".into());
 //!         }
 //!     });
 //!
-//!     let (client, _) = start(2, None)?;
+//!     let (client, ..) = Peers::bind_quic(config, Secret::new(secret)?, NodeId(2), any_port).await?;
 //!     client.set_peer(NodeId(1), at);
 //!     // Calls use TCP until the peer's offer is known.
 //!     while client.stats().peers.iter().all(|peer| peer.connections_quic == 0) {
