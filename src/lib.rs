@@ -14,7 +14,8 @@
 //! Begin with [`api`]. A [`service`] is your own replicated state machine on the engine's cores, and a [`Protocol`] your
 //! own network protocol there. [`Resident`] and [`shards::front::Front`] are the same at a lower level.
 //!
-//! These parts can be used on their own, without starting an engine. Each has an example:
+//! These parts can be used on their own, without starting an engine. Each has an example, and `docs/parts.md` has whole
+//! programs:
 //!
 //! | part | what it does | feature |
 //! |---|---|---|

@@ -10,6 +10,16 @@ workspace() {
   cargo test --locked --no-fail-fast --workspace --exclude highwater
 }
 
+# The Rust that users see compiles in a user's crate.
+examples() {
+  tests/examples.py
+}
+
+# The programs for the parts alone print what the manual says.
+parts() {
+  tests/examples.py --run docs/parts.md
+}
+
 alone() {
   cargo test --locked --test live_alone
 }

@@ -57,14 +57,15 @@ impl Throttle {
 /// This protocol stores each frame as a record, and answers with the record's offset:
 ///
 /// ```
+/// # mod highwater { pub use highwater_shards as shards; }
 /// use std::net::SocketAddr;
 /// use std::time::Duration;
 ///
 /// use bytes::Bytes;
-/// use highwater_shards::batch::{Attributes, BatchWriter};
-/// use highwater_shards::front::{CloseReason, Cx, Front};
-/// use highwater_shards::ids::{PartitionId, ShardId};
-/// use highwater_shards::mail::{Acks, Answer, Op, Token};
+/// use highwater::shards::batch::{Attributes, BatchWriter};
+/// use highwater::shards::front::{CloseReason, Cx, Front};
+/// use highwater::shards::ids::{PartitionId, ShardId};
+/// use highwater::shards::mail::{Acks, Answer, Op, Token};
 ///
 /// struct Inbox {
 ///     partition: PartitionId,

@@ -6,8 +6,9 @@
 //! own:
 //!
 //! ```
-//! use highwater_gossip::{Entropy, Event, Input, Keyring, Membership, Output, SwimConfig};
-//! use highwater_shards::time::Instant;
+//! # mod highwater { pub use {highwater_gossip as swim, highwater_shards as shards}; }
+//! use highwater::swim::{Entropy, Event, Input, Keyring, Membership, Output, SwimConfig};
+//! use highwater::shards::time::Instant;
 //!
 //! let member = |name: &str, port: u16, entropy: u8| {
 //!     let addr = ([10, 0, 0, 1], port).into();
@@ -36,7 +37,7 @@
 //! }
 //! joined.sort();
 //! assert_eq!(joined, ["a".into(), "b".into()]);
-//! # Ok::<(), highwater_gossip::ConfigError>(())
+//! # Ok::<(), highwater::swim::ConfigError>(())
 //! ```
 //!
 //! There are seven [`Extensions`] beyond SWIM and Lifeguard, each of which can be switched off in an experiment:
@@ -55,7 +56,7 @@
 //! - *Silence.* If a member has at least two peers and hears from none, it assumes that the fault is local. It then
 //!   raises no suspicions and pauses its suspicion timers, for up to the maximum suspicion timeout.
 //!
-//! docs/benchmarks-more.md has measurements of the effect of three extensions.
+//! tests/swim/README.md has measurements of the effect of three extensions.
 //!
 //! The driver must drain the outputs after each input, and deliver [`Input::Timeout`] at the time given by
 //! [`Membership::poll_timeout`]. It must deliver all waiting datagrams before each timeout. That way, a stalled process

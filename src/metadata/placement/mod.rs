@@ -5,8 +5,9 @@
 //! answer. The module does not depend on the metadata image, so it can be used on its own:
 //!
 //! ```
-//! use highwater_metadata::placement::{Change, Load, NewPartitions, NodeView, Placement, Strategy};
-//! use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
+//! # mod highwater { pub use {highwater_metadata::placement, highwater_shards as shards}; }
+//! use highwater::placement::{Change, Load, NewPartitions, NodeView, Placement, Strategy};
+//! use highwater::shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 //!
 //! let node = |id: u32, rack: &str| NodeView { rack: Some(rack.into()), ..NodeView::new(NodeId(id)) };
 //! let mut nodes = vec![node(1, "a"), node(2, "b"), node(3, "c"), node(4, "a")];
@@ -32,7 +33,7 @@
 //! for batch in plan.batches(2) {
 //!     assert!(batch.iter().map(|change| change.moves()).sum::<usize>() <= 2);
 //! }
-//! # Ok::<(), highwater_metadata::placement::PlacementError>(())
+//! # Ok::<(), highwater::placement::PlacementError>(())
 //! ```
 //!
 //! The constraints, in order of priority:
@@ -88,6 +89,7 @@ pub enum Strategy {
 
 /// The replica placement policy: a strategy, its settings, and whether to spread replicas over racks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[doc(alias = "PartitionPlacer")]
 pub struct Placement {
     /// How to choose among the nodes that satisfy the capacity and rack constraints.
     pub strategy: Strategy,

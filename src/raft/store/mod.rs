@@ -130,6 +130,7 @@ impl StoreConfig {
 /// # std::fs::remove_dir_all(data)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+#[doc(alias = "RaftNode")]
 pub struct Store<M> {
     proposals: mpsc::Sender<StoreProposal>,
     requests: mpsc::Sender<MemberRequest>,

@@ -8,12 +8,13 @@
 //! changes:
 //!
 //! ```
+//! # mod highwater { pub use highwater_shards::{self as shards, partition::isr}; }
 //! use std::time::Duration;
 //!
-//! use highwater_shards::ids::{NodeId, Offset, PartitionEpoch, RegistrationEpoch};
-//! use highwater_shards::mail::Durability;
-//! use highwater_shards::partition::isr::{Ends, EntryThreshold, InSync};
-//! use highwater_shards::time::Instant;
+//! use highwater::shards::ids::{NodeId, Offset, PartitionEpoch, RegistrationEpoch};
+//! use highwater::shards::mail::Durability;
+//! use highwater::isr::{Ends, EntryThreshold, InSync};
+//! use highwater::shards::time::Instant;
 //!
 //! let (leader, a, b) = (NodeId(1), NodeId(2), NodeId(3));
 //! let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
