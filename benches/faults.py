@@ -6,7 +6,7 @@
     benches/faults.py --only 'leader dies' --node path/to/highwater
 
 Each node gets a file system of its own in a file, which `fsfreeze` stalls. A producer sends 1,000 records of 200 B a
-second to a topic with `fsync`, first alone and then under the fault. For a leader's death, the figure is the time until
+second to a topic with `fsync`, first alone and then under the fault. For a dead or silent leader, the figure is the time until
 all of its partitions have taken a record again. Prints one Markdown row of medians for each fault.
 """
 
@@ -151,11 +151,15 @@ class Cluster:
             under = self.produce(name, other, lambda: self.inflict(fault, victim))
         return alone["p99_us"] / 1e3, under["p99_us"] / 1e3, under["p99_us"] / alone["p99_us"], under["max_us"] / 1e3
 
-    def failover(self, commit: str, victim: int) -> tuple[float, ...]:
-        with self.round():
+    def failover(self, commit: str, fault: str, victim: int) -> tuple[float, ...]:
+        node = self.nodes[victim].process
+        # The bench can only kill. For a silent leader it kills a decoy, whose end stops the node.
+        with self.round(), subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as decoy:
+            if fault == "is silent":
+                subprocess.Popen(["sh", "-c", f"read -r _; kill -STOP {node.pid}"], stdin=decoy.stdout)
             command = [self.options.bench, "failover", "-b", self.address(victim, 0), "-t", self.new_name(), "--json"]
             command += [f"--topic-config={setting}" for setting in self.settings(commit)]
-            command += ["-p", self.options.partitions, "--node", victim, "--kill", self.nodes[victim].process.pid]
+            command += ["-p", self.options.partitions, "--node", victim, "--kill", node.pid if fault == "dies" else decoy.pid]
             result = json.loads(run(*command))
             self.kill(victim)
         return (result[0]["max_us"] / 1e3,)
@@ -180,7 +184,7 @@ def parse() -> argparse.Namespace:
 def main() -> None:
     options = parse()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    faults = [("follower", "pauses"), ("follower", "stalls"), ("follower", "dies"), ("leader", "stalls"), ("leader", "dies")]
+    faults = [("follower", "pauses"), ("follower", "stalls"), ("follower", "dies"), ("leader", "stalls"), ("leader", "dies"), ("leader", "is silent")]
     rows = [(commit, *fault, is_controller) for fault in faults for is_controller in (False, True) for commit in ("isr", "quorum")]
     with tempfile.TemporaryDirectory(prefix="faults-", dir=options.dir) as folder:
         cluster = Cluster(options, Path(folder))
@@ -193,8 +197,8 @@ def main() -> None:
                 runs = []
                 for _ in range(options.runs):
                     victim = cluster.victim(is_controller)
-                    is_failover = (role, fault) == ("leader", "dies")
-                    runs.append(cluster.failover(commit, victim) if is_failover else cluster.latencies(commit, role, fault, victim))
+                    is_failover = role == "leader" and fault != "stalls"
+                    runs.append(cluster.failover(commit, fault, victim) if is_failover else cluster.latencies(commit, role, fault, victim))
                 cells = [f"{statistics.median(column):.1f}" for column in zip(*runs, strict=True)]
                 print("|", " | ".join([title, *[""] * (4 - len(cells)), *cells]), "|", flush=True)
 
