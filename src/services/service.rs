@@ -62,6 +62,17 @@ pub trait Service: Sized + Send + 'static {
 
     /// Hears that an address is dead: its receiver was dropped or cut off, or its process is gone. This comes once for
     /// each address that was open, also if no command has named it.
+    ///
+    /// An address is closed in these cases:
+    /// - The client drops the receiver. The handle's earlier calls are applied first.
+    /// - The receiver has more unread than its `bytes_max`. This limit keeps a slow receiver from delaying the others.
+    /// - The receiver's node has restarted. The address is closed as soon as the leader's metadata shows the restart, and
+    ///   before the partition applies a call from the new process. A command that another partition sends can still come
+    ///   first. This case does not cover a `Remote`.
+    /// - The leader has not heard from the receiver's process for [`Self::ADDRESS_TIMEOUT`]. A new leader counts from its
+    ///   election. A receiver that finds no leader for 20 s gives up.
+    /// - The handle fails to open or close an address, or the partition exceeds its limits on addresses or pushes. All
+    ///   addresses that the handle has at the partition are then closed together.
     fn closed(&mut self, step: &mut Step<'_, Self>, address: Address) {}
 
     /// Returns up to 32 figures of this partition, for the page and `highwater service describe`.
@@ -205,6 +216,15 @@ impl<S: Service> Step<'_, S> {
 
     /// Writes a record to an ordinary topic, once. Its partition follows from `key`. Records with an empty key have
     /// none, and those of one partition of the service stay together.
+    ///
+    /// A record's timestamp is the time of its step. The leader uses its own clock instead if the topic refuses that
+    /// timestamp, or if the timestamp is more than a minute ahead.
+    ///
+    /// The leader writes as an idempotent producer, so a record can be written twice only in these cases:
+    /// - The topic has lost records.
+    /// - The topic's limits changed while the record was on its way.
+    /// - The service stood still for longer than `kafka.producer_id_expiration_ms`, after which the topic has forgotten the
+    ///   producer.
     pub fn emit(&mut self, topic: &str, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.emit_record(topic, Emit::new(&value).key(&key));
     }

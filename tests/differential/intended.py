@@ -16,7 +16,7 @@ def codes(kafka, ours):
 # A pattern for the path of a field, which may begin with the step of a story, a condition on the difference, and the reason.
 DIFFERENCES = [
     (r"ApiVersions\.(ApiKeys|\w+Features).*", always,
-     "ApiVersions lists the APIs in docs/kafka.md, which lack 83 to 87, and Kafka's features at fixed levels."),
+     "ApiVersions lists the APIs in docs/kafka-apis.md, which lack 83 to 87, and Kafka's features at fixed levels."),
     (r".*Configs\[(max\.decompressed\.message\.bytes|remote\.copy\.lag\.\w+)\]", lambda d: d.ours is None,
      "Topics lack these settings, which are newer than Kafka 4.1."),
     (r".*Configs\[(streams\..*|\w+\.assignment\.interval\.ms|\w+\.assignor\.offload\.enable)\]", lambda d: d.ours is None,

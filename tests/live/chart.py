@@ -44,6 +44,7 @@ TLS = {"tls": {"enabled": True, "existingSecret": "highwater-tls"}}
 NODE_PORTS = {"outside": {"enabled": True, "type": "NodePort", "host": "192.0.2.1", "allowAnonymous": True}}
 # The manual's examples together switch on zones, TLS, logins, load balancers and monitoring.
 FULL = yaml.safe_load("".join(re.findall(r"(?s)```yaml values\n(.*?)```", MANUAL)))
+ERASED = yaml.safe_load(re.search(r"(?s)```yaml erased\n(.*?)```", (REPOSITORY / "docs/upgrade.md").read_text())[1])
 MIRROR = yaml.safe_load(re.search(r"(?s)```yaml mirror\n(.*?)```", MANUAL)[1])
 OTHERS = yaml.safe_load("""
 nodes: 5
@@ -436,7 +437,7 @@ class Running(Isolated):
         self.pods[2].highwater("topic create kept")
         self.assertRegex(self.pods[2].highwater("cluster status"), r":9092 +- +- +yes")
         self.pods[2].stop()
-        self.start(render(yaml.safe_load(re.search(r"(?s)```yaml erased\n(.*?)```", MANUAL)[1]), SMALL), 2)
+        self.start(render(ERASED, SMALL), 2)
         self.assertIn("kept", self.pods[2].highwater("topic list"))
 
 

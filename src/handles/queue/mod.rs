@@ -191,6 +191,17 @@ impl Queue {
     ///
     /// If the topic is deleted, this fails once with [`ErrorKind::Unknown`]. After that it waits for a new topic of that
     /// name, and takes its jobs from the start.
+    ///
+    /// It also fails with that kind if the group or its offsets are deleted. Jobs of a deleted topic can no longer be
+    /// settled.
+    ///
+    /// If a partition's leader does not answer for 100 ms, this asks the next partition. Jobs that still arrive from the
+    /// slow leader stay locked, and a later call returns them.
+    ///
+    /// Jobs are dropped if another worker may have them: if they were asked for a whole lock duration ago, or if their
+    /// partition has had an election or a restart of its leader since. They are delivered again, and an expired lock counts
+    /// as a delivery. A `Remote` holds such jobs back until a node has told it of the leader. It also has to ask for the
+    /// lock duration, and returns jobs of any age if it gets no answer within 1 s.
     pub fn take(&self, count: usize) -> Pending<Vec<Job>> {
         let (env, worker) = (Arc::clone(&self.calls().env), Arc::clone(&self.worker));
         Pending::new(async move {
@@ -212,6 +223,8 @@ impl Queue {
     ///
     /// Success means that the jobs are finished, not that this worker alone has done them: a job that is finished
     /// already, like all before it in its partition, is confirmed to any worker, as in Kafka.
+    ///
+    /// A late `release`, `reject` or `renew` gives the same results, and changes nothing.
     pub fn accept<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>) -> Pending<()> {
         self.settle(jobs, AcknowledgeType::Accept)
     }

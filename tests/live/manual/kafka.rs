@@ -70,5 +70,5 @@ fn the_manual_lists_every_api() {
         table +=
             &format!("\n| {name} | {} | {versions} | {} | {} |", api.wire(), users(api), tested.join(", "));
     }
-    highwater_base::manual::assert_up_to_date("docs/kafka.md", &table);
+    highwater_base::manual::assert_up_to_date("docs/kafka-apis.md", &table);
 }

@@ -29,11 +29,16 @@ fn every_link_leads_to_its_file_and_heading() {
 }
 
 #[test]
-fn readme_leads_to_every_page() {
+fn an_index_leads_to_every_page() {
     let readme = Page::read(Path::new("README.md"));
+    let manual = Page::read(Path::new("docs/README.md"));
     let architecture = Page::read(Path::new("docs/architecture.md"));
     check_pages(|page| {
-        let index = if page.path.starts_with("docs/internals") { &architecture } else { &readme };
+        let index = match &page.path {
+            path if path.starts_with("docs/internals") => &architecture,
+            path if *path == manual.path => &readme,
+            _ => &manual,
+        };
         let is_lost = page.path.starts_with("docs")
             && links(index).all(|link| page.path != index.path.with_file_name(link));
         is_lost.then(|| format!("{} has no link to it", index.path.display())).into_iter().collect()

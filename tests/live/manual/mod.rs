@@ -1,6 +1,6 @@
 //! Holds the manual against the product: its links lead somewhere, its names exist, and its commands work.
 //!
-//! The Rust in the manual is compiled as doc tests of `src/manual.rs`.
+//! The Rust in the manual is compiled by `tests/examples.py`, and as doc tests of `src/manual.rs`.
 
 mod commands;
 mod kafka;
@@ -40,7 +40,7 @@ impl Page {
     fn all() -> Vec<Self> {
         let mut pages = vec![Self::read(Path::new("README.md"))];
         let mut folders =
-            Vec::from(["benches", "docs", "shards", "src", "tests", "tuning"].map(PathBuf::from));
+            Vec::from(["benches", "docs", "examples", "shards", "src", "tests", "tuning"].map(PathBuf::from));
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(root().join(&folder)).unwrap().map(Result::unwrap) {
                 let path = folder.join(entry.file_name());
