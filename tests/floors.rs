@@ -591,7 +591,8 @@ fn the_features_of_rivven_cluster_exist() {
 
 #[test]
 fn modules_do_not_import_each_other_in_circles() {
-    for package in &PACKAGES {
+    let bench = Package { sources: "benches/src", modules: &[], crates: &[], siblings: &[] };
+    for package in PACKAGES.iter().chain([&bench]) {
         let circle = circle(&between_siblings(&imports(package)));
         assert_eq!(circle, None, "{}: give what they share a module of its own", package.sources);
     }

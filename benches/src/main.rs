@@ -96,6 +96,7 @@ mod scale;
 mod socket;
 mod tls_cost;
 mod units;
+mod waiting;
 
 use std::process::ExitCode;
 

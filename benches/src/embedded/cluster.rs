@@ -13,10 +13,10 @@ use highwater::shards::ids::PartitionIndex;
 use highwater::{Config, Engine, ErrorKind, Reason, Remote, Topic};
 use rustix::process::{Pid, Signal};
 
-use super::args::{ClientKind, EmbeddedArgs, LeaderFault, LeaderPlace, ReaderKind};
 use super::readers::SubscriberProtocol;
-use super::waiting::{SLICE, until};
+use crate::cli::embedded::{ClientKind, EmbeddedArgs, LeaderFault, LeaderPlace, ReaderKind};
 use crate::floor::PeerProcess;
+use crate::waiting::{SLICE, until};
 
 type Keys = Vec<(String, String)>;
 

@@ -1,12 +1,10 @@
 //! The `embedded` command measures the handles of a program that embeds a node, or that has a `Remote`: from
 //! `publish` to the acknowledgement, and to readers in the same process.
 
-mod args;
 mod cluster;
 mod publisher;
 mod readers;
 mod tally;
-mod waiting;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -15,15 +13,14 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use highwater::Record;
 use serde::Serialize;
 
-pub use self::args::EmbeddedArgs;
-use self::args::{ClientKind, name_of};
 use self::cluster::BenchCluster;
 pub use self::cluster::serve;
 use self::publisher::TimedPublisher;
 use self::readers::{BenchReader, pin_thread};
-use self::tally::{LatencyTally, STAMP_BYTES, now_ns};
-use self::waiting::{SLICE, check_signals, until};
+use self::tally::{LatencyTally, now_ns};
+use crate::cli::embedded::{ClientKind, EmbeddedArgs, STAMP_BYTES, name_of};
 use crate::floor::FloorRow;
+use crate::waiting::{SLICE, check_signals, until};
 
 #[derive(Serialize)]
 struct EmbeddedRow {
@@ -39,7 +36,7 @@ pub fn run(args: &EmbeddedArgs) -> Result<()> {
     args.check()?;
     // As `Engine::advice` asks of a program. The other nodes inherit it.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    waiting::catch_signals()?;
+    crate::waiting::catch_signals()?;
     let mut cluster = BenchCluster::start(args)?;
     let mut all = Vec::new();
     let mut report = |rows: Vec<EmbeddedRow>| {

@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use highwater::{Delivery, Producer, Record};
 
-use super::args::EmbeddedArgs;
-use super::tally::{LatencyTally, STAMP_BYTES, now_ns};
-use super::waiting::{SLICE, check_signals};
+use super::tally::{LatencyTally, now_ns};
+use crate::cli::embedded::{EmbeddedArgs, STAMP_BYTES};
 use crate::load::schedule::OpenLoopSchedule;
+use crate::waiting::{SLICE, check_signals};
 
 const SPIN_NS: u64 = 100_000;
 /// An open loop gives up when its calls are this far behind the schedule.

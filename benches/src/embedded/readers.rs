@@ -14,10 +14,10 @@ use anyhow::{Context as _, Result, bail};
 use highwater::api::ProtocolLimits;
 use highwater::{GroupEvent, Protocol, Records, Session, Start};
 
-use super::args::ReaderKind;
 use super::cluster::{BenchCluster, BenchHandles};
 use super::tally::{LatencyTally, now_ns};
-use super::waiting::{SLICE, until};
+use crate::cli::embedded::ReaderKind;
+use crate::waiting::{SLICE, until};
 
 const JOBS_MAX: usize = 1000;
 

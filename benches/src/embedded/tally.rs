@@ -9,9 +9,6 @@ use hdrhistogram::Histogram;
 use crate::floor::FloorRow;
 use crate::load::recorder::latency_histogram;
 
-/// A record's value begins with the time at which it was due.
-pub const STAMP_BYTES: usize = size_of::<u64>();
-
 /// The clock of all threads.
 pub fn now_ns() -> u64 {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);

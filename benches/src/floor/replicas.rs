@@ -5,18 +5,18 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use clap::Args;
 use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
 use super::disk::{ALIGNMENT, write_whole};
 use super::{FloorRow, PeerProcess, listen};
+use crate::cli::ReplicaShape;
 use crate::cpu::CpuReading;
 use crate::load::recorder::latency_histogram;
-use crate::units::{parse_size, size};
+use crate::units::size;
 
 const WARMUP: Duration = Duration::from_millis(300);
 const FILE_BYTES: usize = 64 << 20;
@@ -25,22 +25,6 @@ const MESSAGE_BYTES_MAX: usize = 8 << 20;
 const WRITE_BYTES: usize = 256 << 10;
 const RECORD_BYTES: usize = 16 << 10;
 const TAG_BYTES: usize = 16;
-
-#[derive(Clone, Debug, Args)]
-pub struct ReplicaShape {
-    /// Folder on the disk to measure; each replica writes 64 MiB in it over and over
-    #[arg(long)]
-    dir: PathBuf,
-    /// Size of a message
-    #[arg(long, default_value = "1KiB", value_parser = parse_size)]
-    size: usize,
-    /// Encrypt between the replicas with AES-128-GCM, in records of 16 KiB
-    #[arg(long)]
-    cipher: bool,
-    /// Flush each message before it is acknowledged
-    #[arg(long)]
-    fsync: bool,
-}
 
 impl ReplicaShape {
     fn start(&self, followers: &[PeerProcess], is_follower: bool) -> Result<PeerProcess> {

@@ -31,7 +31,7 @@ use crate::load::recorder::{LatencyKind, MeasuredWindow, WorkerReport};
 use crate::load::schedule::LoadPacing;
 use crate::load::worker::WorkerPlan;
 use crate::load::{LoadWireError, RunClock};
-use crate::report::groups::{CoordinatorFailover, GroupsReport};
+use crate::report::summary::groups::{CoordinatorFailover, GroupsReport};
 use crate::report::summary::{RunConfig, RunSummary};
 use crate::report::{ReportFiles, note};
 use crate::socket::resolve;

@@ -23,7 +23,7 @@ use crate::load::recorder::{IntervalRecorder, LatencyKind, WorkerReport};
 use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
 use crate::load::worker::{LoadSource, WorkerPlan};
 use crate::load::{LoadWireError, RequestTicket, RunClock, SECOND};
-use crate::report::groups::CoordinatorOutage;
+use crate::report::summary::groups::CoordinatorOutage;
 use crate::socket::resolve;
 
 /// How often the worker looks for overdue answers.

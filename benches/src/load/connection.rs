@@ -207,8 +207,7 @@ impl<W: LoadWire> LoadConnection<W> {
                     recorder.on_failed();
                     if self.wire.must_not_fail() {
                         return Err(LoadWireError::Stopped(format!(
-                            "an idempotent batch was refused ({}), so its successors would be too",
-                            crate::kafka::error_name(code)
+                            "an idempotent batch was refused with error {code}, so its successors would be too"
                         )));
                     }
                 }

@@ -3,9 +3,9 @@
 
 use std::fmt::Write;
 
-use super::groups::GroupsReport;
 use super::plot::{AxisScale, AxisTick, Chart, ChartSeries, escape, micros, nice_step, si};
-use super::summary::{LatencyReport, RunMode, RunSummary};
+use super::summary::groups::GroupsReport;
+use super::summary::{LatencyReport, RunMode, RunSummary, warnings};
 use crate::units::{byte_rate, civil, grouped, size};
 
 const STYLE: &str = include_str!("page.css");
@@ -126,7 +126,7 @@ fn banner(body: &mut String, run: &RunSummary) {
             grouped(growth.acked as f64)
         ));
     }
-    lines.extend(super::warnings::of(run).into_iter().map(|warning| warning.text));
+    lines.extend(warnings::of(run).into_iter().map(|warning| warning.text));
     if !lines.is_empty() {
         let text: String = lines.iter().map(|line| format!("<div>{}</div>", escape(line))).collect();
         let _ = writeln!(body, "<section class=\"banner\">{text}</section>");

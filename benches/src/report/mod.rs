@@ -1,11 +1,9 @@
 //! The output of a run: progress lines, a summary, a histogram log and an HTML page.
 
-pub mod groups;
 pub mod hlog;
 pub mod html;
 pub mod plot;
 pub mod summary;
-mod warnings;
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal, Write};

@@ -11,7 +11,7 @@ use highwater::kafka::messages::groups::*;
 use super::GroupRunSetup;
 use crate::kafka::error_name;
 use crate::load::{LoadWireError, RequestTicket};
-use crate::report::groups::CoordinatorOutage;
+use crate::report::summary::groups::CoordinatorOutage;
 
 /// The session timeout of Kafka's consumers.
 const SESSION_TIMEOUT_MS: i32 = 45_000;

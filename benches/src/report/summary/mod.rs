@@ -1,12 +1,15 @@
 //! The result of a run: the JSON summary, and the same in text for the terminal.
 
+pub mod groups;
+pub mod warnings;
+
 use std::time::SystemTime;
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use super::groups::{GroupShape, GroupsReport};
-use super::warnings::{self, RunWarning};
+use self::groups::{GroupShape, GroupsReport};
+use self::warnings::RunWarning;
 use crate::cli::{BenchConsumeArgs, BenchProduceArgs, RunArgs, TargetArgs};
 use crate::cpu::BenchHost;
 use crate::kafka::error_name;

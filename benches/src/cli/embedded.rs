@@ -7,8 +7,10 @@ use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
-use super::tally::STAMP_BYTES;
 use crate::units::{parse_count, parse_duration, parse_key_value, parse_size};
+
+/// A record's value begins with the time at which it was due.
+pub const STAMP_BYTES: usize = size_of::<u64>();
 
 #[derive(Debug, Args)]
 pub struct EmbeddedArgs {

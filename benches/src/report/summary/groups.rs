@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::summary::{RunConfig, RunMode};
+use super::{RunConfig, RunMode};
 use crate::cli::GroupsArgs;
 use crate::units::{grouped, nanos};
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::summary::RunSummary;
+use super::RunSummary;
 use crate::units::{grouped, nanos};
 
 /// An open loop has held its rate if it reached this part of it.

@@ -1,13 +1,14 @@
 //! The command line.
 
+pub mod embedded;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use highwater::cli::AccessArgs;
 
-use crate::embedded::EmbeddedArgs;
-use crate::floor::replicas::ReplicaShape;
+use self::embedded::EmbeddedArgs;
 use crate::units::{parse_count, parse_duration, parse_key_value, parse_size};
 
 const CONTEXT_HELP: &str = "File with saved addresses, TLS settings and login, as for `highwater`. NAME stands for \
@@ -479,6 +480,22 @@ pub enum FloorCommand {
         #[arg(long)]
         json: bool,
     },
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct ReplicaShape {
+    /// Folder on the disk to measure; each replica writes 64 MiB in it over and over
+    #[arg(long)]
+    pub dir: PathBuf,
+    /// Size of a message
+    #[arg(long, default_value = "1KiB", value_parser = parse_size)]
+    pub size: usize,
+    /// Encrypt between the replicas with AES-128-GCM, in records of 16 KiB
+    #[arg(long)]
+    pub cipher: bool,
+    /// Flush each message before it is acknowledged
+    #[arg(long)]
+    pub fsync: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
