@@ -4,6 +4,7 @@
     benches/beside.py kafka --omb CHECKOUT  the figures of README.md and docs/; needs Maven and Java 17
     benches/beside.py alone                 the same sections without Kafka
     benches/beside.py aeron                 a replicated service beside Aeron Cluster; needs Maven and Java 17
+    benches/beside.py nats                  three replicas beside NATS JetStream; needs Go
     benches/beside.py queues                a share group beside Kafka; needs Maven, Java 17 and Go
     benches/beside.py mqtt                  the broker of examples/mqtt beside Mosquitto, which must be installed
     benches/beside.py mirror                a mirror beside MirrorMaker 2; needs Maven and Java 17
@@ -29,7 +30,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from comparison import aeron, backends, mirror, mqtt, queues, table
+from comparison import aeron, backends, mirror, mqtt, nats, queues, table
 from comparison.brokers import Brokers, Highwater, fetch_kafka
 from comparison.loads import BESIDE_HIGHWATER, BESIDE_PLAIN, Load
 from comparison.page import omb, run, text
@@ -40,6 +41,7 @@ from comparison.page.results import (
     PUBLISHED_SECONDS_MIN,
     Results,
 )
+from comparison.page.sections import ON_THREE_NODES
 from comparison.rounds import connection_costs, forgiven, measure
 from comparison.setting import Setting, seconds_in
 from comparison.table import Row
@@ -68,11 +70,12 @@ def rate(word: str) -> int:
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("other", help="`kafka`, `aeron`, `queues`, `mqtt`, `mirror`, `epoll`, `alone`, `plain`, or the path of another highwater binary")
+    add("other", help="`kafka`, `aeron`, `nats`, `queues`, `mqtt`, `mirror`, `epoll`, `alone`, `plain`, or the path of another highwater binary")
     add("--node", type=Path, default=BUILT / "highwater")
     add("--bench", type=Path, default=BUILT / "highwater-bench")
     add("--ledger", type=Path, default=BUILT / "examples/ledger", help="the service for `aeron` and the section `calls`")
     add("--mqtt", type=Path, default=BUILT / "highwater-mqtt")
+    add("--nats", type=Path, help=f"a nats-server (default: Go builds {nats.VERSION})")
     add("--dir", type=Path, default=TARGET, help="a folder on the disk to measure")
     add("--runs", type=int, help="rounds (default: 3); with 0, `kafka` only shows or writes what is saved")
     add("--duration", type=duration, help="of a run, such as 500ms or 1m (default: 30s for `kafka` and `alone`, else 3s)")
@@ -84,6 +87,7 @@ def parse() -> argparse.Namespace:
     add("--omb", type=Path, help="a checkout of github.com/openmessaging/benchmark; without it, its sections are left out")
     add("--rates", type=rate, nargs="+", help="the steps of `omb-ladder`, in records a second")
     add("--bulk-rate", type=rate, default=100_000, help="records a second in `bulk` and `soak`; the disk must hold it (default: 100000)")
+    add("--replica-loads", nargs="+", default=(), choices=ON_THREE_NODES, help="measure only these loads of `replicas`")
     add("--soak", type=duration, help="the length of `soak` (default: 10m)")
     add("--kafka-soak", type=duration, help="the same for Kafka (default: as --soak)")
     add("--baseline", type=Path, help="a second highwater binary to measure")
@@ -112,12 +116,12 @@ def parse() -> argparse.Namespace:
         if not options.mqtt.is_file():
             parser.error(f"{options.mqtt} is missing: cargo build --profile dist -p highwater-mqtt")
         return options
-    others = [] if options.other in ("kafka", "aeron", "queues", "mirror", "epoll", "alone", "plain") else [Path(options.other)]
-    others += [options.baseline] if options.baseline else []
+    others = [] if options.other in ("kafka", "aeron", "nats", "queues", "mirror", "epoll", "alone", "plain") else [Path(options.other)]
+    others += filter(None, [options.baseline, options.nats])
     clients = {"aeron": [options.ledger], "queues": []}.get(options.other, [options.bench])
     for program in (options.node, *clients, *others):
         if not program.is_file():
-            parser.error(f"{program} is missing: docs/measuring.md has the commands that build it")
+            parser.error(f"{program} is missing: benches/comparisons.md has the commands that build it")
     return options
 
 
@@ -170,6 +174,7 @@ def plan_of(options: argparse.Namespace, sections: Sequence[str]) -> run.Plan:
         checkout=options.omb if any(name.startswith("omb") for name in sections) else None,
         target=TARGET,
         is_adding=options.add,
+        replica_loads=options.replica_loads,
     )
 
 
@@ -239,6 +244,9 @@ def main() -> int:
             is_trial=options.quick,
             deadline=began + minutes * 60 - END_SECONDS,
         )
+        if options.other == "nats":
+            nats.compare(setting, options.nats and options.nats.resolve(), TARGET, options.only)
+            return 0
         if options.other == "queues":
             queues.compare(setting, TARGET)
             return 0

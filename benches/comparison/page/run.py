@@ -63,6 +63,7 @@ class Plan:
     checkout: Path | None  # Of the OpenMessaging Benchmark, if a section needs it.
     target: Path  # Where downloads are kept.
     is_adding: bool  # Whether saved rounds of the chosen sections stay.
+    replica_loads: Sequence[str] = ()  # Those of the section `replicas`, if not its usual ones.
 
 
 def output(*command: object) -> str:
@@ -148,6 +149,7 @@ class Comparison:
             "soak": lambda brokers: sections.soak(brokers, plan.bulk_rate, plan.soak_seconds[broker]),
         }
         compared, keys = (["one", "many", "held"], KAFKA_KEYS) if broker == KAFKA else (list(sections.ON_THREE_NODES), ())
+        compared = list(self.plan.replica_loads) or compared
         others: dict[str, Callable[[], Measured]] = {
             "replicas": lambda: self.on_new_nodes(broker, 3, lambda brokers: sections.replicas(brokers, compared), *keys),
             "replicas-plain": lambda: self.on_new_nodes(

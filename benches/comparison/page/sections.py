@@ -64,7 +64,7 @@ def first_row(setting: Setting, *words: object, seconds: float = 40) -> Sample:
 def floors(setting: Setting) -> Measured:
     length, folder = f"--duration={min(setting.seconds, 2)}s", f"--dir={setting.folder}"
     yield "tcp", first_row(setting, "floor", "tcp", length)
-    yield "disk", first_row(setting, "floor", "disk", folder, length)
+    yield "flushed", first_row(setting, "floor", "replicas", "--replicas=1", "--fsync", folder, length)
     yield "bulk", {"rate": first_row(setting, "floor", "disk", "--size=4MiB", folder, length)["bytes"] / RECORD_BYTES}
     yield "replicated", first_row(setting, "floor", "replicas", "--cipher", folder, length)
     yield "fsync", first_row(setting, "floor", "replicas", "--cipher", "--fsync", folder, length)

@@ -87,7 +87,7 @@ def bench_rows(results: Results) -> list[Row]:
     tails = ("p99", "p99.9")
     return [
         Row("one in flight", "one-in-flight", "replicated", ("p50", "p99"), ("floors", "tcp")),
-        Row("one in flight, flushed", "one-in-flight", "fsync", ("p50", "p99"), ("floors", "disk"), is_headline=True),
+        Row("one in flight, flushed", "one-in-flight", "fsync", ("p50", "p99"), ("floors", "flushed"), is_headline=True),
         Row(f"bulk at {results.origin.bulk_rate:,}/s", "bulk", "held", ("p99",)),
         Row("bulk without a limit, 8 connections", "bulk", "unlimited", ("rate",), ("floors", "bulk")),
         Row("bulk without a limit, 1 connection", "bulk", "neighbour", ("rate",), ("floors", "bulk")),
