@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints the licences of the libraries that are compiled into the program, for the files of a release. Needs cargo."""
+"""Prints the licences of the libraries that are compiled into the programs, for the files of a release. Needs cargo."""
 
 import json
 import re
@@ -15,10 +15,10 @@ def cargo(words: str) -> str:
 
 
 def main() -> None:
-    tree = cargo("tree --package highwater --edges normal,no-proc-macro --prefix none")
+    tree = cargo("tree --package highwater --package highwater-bench --edges normal,no-proc-macro --prefix none")
     linked = {tuple(line.split()[:2]) for line in tree.splitlines()}
     users: defaultdict[str, set[str]] = defaultdict(set)
-    print("The program `highwater` contains Rust's standard library (MIT OR Apache-2.0) and these libraries. Their licences follow.\n")
+    print("The programs `highwater` and `highwater-bench` contain Rust's standard library (MIT OR Apache-2.0) and these libraries. Their licences follow.\n")
     for package in json.loads(cargo("metadata --format-version 1"))["packages"]:
         if package["source"] and (package["name"], f"v{package['version']}") in linked:
             name = f"{package['name']} {package['version']}"

@@ -99,7 +99,7 @@ class Image:
         _, build, last = re.split("(?m)^FROM .*", (TUNING / "Containerfile").read_text().replace("\\\n", ""))
         profile = re.search(r"cargo build .*--profile (\w+)", build)[1]
         assert f"[profile.{profile}]" in (REPOSITORY / "Cargo.toml").read_text()
-        built = {f"/src/target/{profile}/highwater": binary}
+        built = {f"/src/target/{profile}/highwater": binary, f"/src/target/{profile}/highwater-bench": Path(binary).with_name("highwater-bench")}
         for instruction, text in re.findall(r"(?m)^(\w+) (.*)", last):
             match instruction, text.split():
                 case "RUN", _:

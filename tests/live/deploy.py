@@ -110,6 +110,7 @@ class Deploy(unittest.TestCase):
         root = self.work / "root"
         run("dpkg-deb", "--extract", package, root)
         run(root / "usr/bin/highwater", "config", "check", root / "etc/highwater/node.yaml")
+        run(root / "usr/bin/highwater-bench", "cluster", "--help")
         self.assertTrue((root / "usr/share/man/man1/highwater.1.gz").exists())
         unit = self.work / "highwater.service"
         unit.write_text((root / "lib/systemd/system/highwater.service").read_text().replace("=/usr/bin/", f"={root}/usr/bin/"))

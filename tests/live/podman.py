@@ -135,9 +135,10 @@ class Packaged(unittest.TestCase):
     def test_the_tarball_the_package_and_the_image_hold_the_same_program(self):
         folder = self.unpack(self.file("*-linux.tar.gz"))
         run("dpkg-deb", "--extract", self.file("*.deb"), folder)
-        sums = run("sha256sum", *folder.glob("*-linux/highwater"), folder / "usr/bin/highwater")
-        sums += podman("run", "--rm", "--network=none", "--entrypoint=sha256sum", "highwater", "/usr/bin/highwater")
-        self.assertEqual(sums.split()[::2], sums.split()[:1] * 3)
+        for name in ("highwater", "highwater-bench"):
+            sums = run("sha256sum", *folder.glob(f"*-linux/{name}"), folder / "usr/bin" / name)
+            sums += podman("run", "--rm", "--network=none", "--entrypoint=sha256sum", "highwater", f"/usr/bin/{name}")
+            self.assertEqual(sums.split()[::2], sums.split()[:1] * 3)
 
     def test_the_tarball_serves_kcat_on_a_bare_debian(self):
         root = self.unpack(self.base, self.file("*-linux.tar.gz"))

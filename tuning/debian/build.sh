@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Packs a built program into a Debian package for this host's architecture, and prints the package's path.
 #
-#   cargo build --locked --profile dist -p highwater
+#   cargo build --locked --profile dist -p highwater -p highwater-bench
 #   tuning/debian/build.sh target/dist/highwater [FOLDER]
 #
-# Needs dpkg-dev, but not root. DEBFULLNAME and DEBEMAIL name the maintainer. A file THIRD-PARTY.txt beside the program, with the
-# licences of its libraries, goes into the package too.
+# Needs dpkg-dev, but not root. DEBFULLNAME and DEBEMAIL name the maintainer. If they lie beside the program, highwater-bench and
+# THIRD-PARTY.txt, with the licences of the libraries, go into the package too.
 set -euo pipefail
 umask 022
 if [ ! -f "${1:-}" ]; then
@@ -23,6 +23,8 @@ root=$work/debian/highwater
 share=$root/usr/share
 
 install -D -s "$program" "$root/usr/bin/highwater"
+bench=$(dirname "$program")/highwater-bench
+[ ! -f "$bench" ] || install -s "$bench" "$root/usr/bin"
 install -D -m 644 -t "$root/etc/highwater" "$here/node.yaml"
 install -D -m 644 -t "$root/lib/systemd/system" "$here/../highwater.service"
 install -D -m 644 -t "$share/highwater" "$here"/../monitoring/* "$here/../seccomp.json"
@@ -39,7 +41,7 @@ gzip -9n "$share"/man/man1/*
 
 cd "$work"
 touch debian/control
-libraries=$(dpkg-shlibdeps -O "$root/usr/bin/highwater" | sed -n 's/^shlibs:Depends=/, /p')
+libraries=$(dpkg-shlibdeps -O "$root"/usr/bin/* | sed -n 's/^shlibs:Depends=/, /p')
 echo /etc/highwater/node.yaml > "$root/DEBIAN/conffiles"
 (cd "$root" && find lib usr -type f -exec md5sum {} + | sort -k 2 > DEBIAN/md5sums)
 cat > "$root/DEBIAN/control" <<CONTROL
