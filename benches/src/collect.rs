@@ -210,7 +210,9 @@ pub fn collect(
             if second.phase == RunPhase::Measured {
                 points.extend(point_of(&second));
             }
-            progress_line(&second);
+            if files.shows_progress {
+                progress_line(&second);
+            }
             if second.phase != RunPhase::Warmup {
                 log.write(&second)?;
             }

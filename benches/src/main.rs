@@ -2,6 +2,9 @@
 //! measures the machine's disk and loopback network without a broker.
 //!
 //! ```text
+//! # How much a cluster can take, at what latency, and what limits it.
+//! highwater-bench cluster -b n1.example
+//!
 //! # Latency of one durable record at a time.  Closed loop: one connection, one request in flight.
 //! highwater-bench produce --brokers 127.0.0.1:9092 --topic bench --acks all --record-size 1KiB
 //!
@@ -78,6 +81,7 @@
 #![expect(clippy::disallowed_methods, reason = "driver: a load generator reads clocks and starts threads")]
 
 mod cli;
+mod cluster;
 mod collect;
 mod connect;
 mod cpu;
@@ -89,6 +93,7 @@ mod kafka;
 mod load;
 mod metadata;
 mod poller;
+mod readback;
 mod report;
 mod results;
 mod run;
@@ -136,8 +141,9 @@ fn execute(BenchCli { command, access, tls_name }: BenchCli) -> Result<bool> {
         _ => {}
     }
     ensure!(tls.is_some() || tls_name.is_none(), "--tls-name needs --tls or --tls-ca");
-    socket::secure(tls, tls_name, has_login.then_some(access))?;
+    socket::secure(tls, tls_name, has_login.then(|| access.clone()))?;
     match command {
+        BenchCommand::Cluster(args) => cluster::run(&args, &access),
         BenchCommand::Connect(args) => connect::run(&args).map(|()| true),
         BenchCommand::TlsCost(args) => {
             floor::print(&tls_cost::measure(&args)?, "record", args.json).map(|()| true)
@@ -162,20 +168,15 @@ fn execute(BenchCli { command, access, tls_name }: BenchCli) -> Result<bool> {
 
 /// Prints the result of a run and writes its files. Returns whether the run was clean, see [`RunSummary::is_clean`].
 fn conclude(summary: &RunSummary, output: &OutputArgs) -> Result<bool> {
-    let folder = ReportFiles::folder_of(output, &summary.config);
+    let folder = ReportFiles::folder_of(output, summary.config.mode.name(), summary.config.started_unix_ms);
     if let Some(folder) = &folder {
-        ReportFiles::finish(folder, summary)?;
+        ReportFiles::finish(folder, summary, report::html::page(&[summary]))?;
     }
     let mut text = summary.text();
     if let Some(folder) = folder {
         text += &format!("\nfiles       {}/{{report.html, summary.json, latency.hlog}}", folder.display());
     }
-    if output.json {
-        eprintln!("{text}");
-        println!("{}", serde_json::to_string_pretty(summary)?);
-    } else {
-        println!("{text}");
-    }
+    report::print(output, &text, summary)?;
     Ok(summary.is_clean())
 }
 
@@ -207,13 +208,24 @@ fn measure_floor(floor: FloorCommand) -> Result<()> {
     }
 }
 
-fn compare(args: &CompareArgs) -> Result<()> {
-    let read = |path: &std::path::PathBuf| -> Result<RunSummary> {
+fn read_summaries<T: serde::de::DeserializeOwned>(paths: &[std::path::PathBuf]) -> Result<Vec<T>> {
+    let read = |path: &std::path::PathBuf| {
         let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-        serde_json::from_str(&text).with_context(|| format!("{} is no summary of this tool", path.display()))
+        serde_json::from_str(&text).with_context(|| {
+            format!(
+                "{} is no summary of this tool, or only some of the runs are of `cluster`",
+                path.display()
+            )
+        })
     };
-    let summaries = args.summaries.iter().map(read).collect::<Result<Vec<RunSummary>>>()?;
-    let page = report::html::page(&summaries.iter().collect::<Vec<_>>());
+    paths.iter().map(read).collect()
+}
+
+fn compare(args: &CompareArgs) -> Result<()> {
+    let page = match read_summaries(&args.summaries) {
+        Ok(reports) => cluster::page(&reports),
+        Err(_) => report::html::page(&Vec::from_iter(&read_summaries::<RunSummary>(&args.summaries)?)),
+    };
     std::fs::write(&args.out, page).with_context(|| args.out.display().to_string())?;
     println!("wrote {}", args.out.display());
     Ok(())

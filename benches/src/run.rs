@@ -1,7 +1,7 @@
 //! Runs a benchmark against a broker: prepares the topic, opens connections, starts worker threads, and finally
 //! compares the growth of the log with the number of acknowledged records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
@@ -18,8 +18,10 @@ use crate::kafka::produce::{self, ProducePayload, ProduceSpec, ProduceWire};
 use crate::load::connection::LoadConnection;
 use crate::load::recorder::{IntervalRecorder, LatencyKind, MeasuredWindow, WorkerReport};
 use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
+use crate::load::steering::{RunSteering, SteeredPartition};
 use crate::load::worker::{ConsumeTarget, LoadWorker, WorkerPlan};
 use crate::load::{LoadWire, RunClock};
+use crate::readback::{TopicFacts, TopicRequest, TopicWatch};
 use crate::report::summary::{LogGrowth, RunConfig, RunMode, RunSummary};
 use crate::report::{ReportFiles, note};
 use crate::results::RunResults;
@@ -82,6 +84,7 @@ pub fn deal(
 pub struct PreparedTopic {
     pub directory: LeaderDirectory,
     pub leaders: BTreeMap<i32, SocketAddr>,
+    pub asked: TopicRequest,
 }
 
 pub fn prepare(target: &TargetArgs) -> Result<PreparedTopic> {
@@ -98,8 +101,8 @@ pub fn prepare(target: &TargetArgs) -> Result<PreparedTopic> {
         replicas: Vec::new(),
     };
     let (mut leaders, is_created) = directory.ensure_topic(&spec)?;
-    if !is_created && !target.topic_config.is_empty() {
-        note(&format!("topic `{}` exists, so --topic-config was not applied to it", target.topic));
+    if !is_created && (!target.topic_config.is_empty() || target.replication > 0) {
+        note(&format!("topic `{}` exists, and keeps its settings and replicas", target.topic));
     }
     if let Some(wanted) = target.partitions {
         if (leaders.len() as i64) < i64::from(wanted) {
@@ -107,7 +110,8 @@ pub fn prepare(target: &TargetArgs) -> Result<PreparedTopic> {
         }
         leaders.retain(|partition, _| *partition < wanted);
     }
-    Ok(PreparedTopic { directory, leaders })
+    let asked = TopicRequest { is_created, replicas: target.replication, settings: spec.configs };
+    Ok(PreparedTopic { directory, leaders, asked })
 }
 
 fn connect(shares: &[ConnectionPartitions]) -> Result<Vec<BrokerSocket>> {
@@ -175,12 +179,8 @@ impl WorkerThreads<'_> {
         in_flight: usize,
     ) {
         let total = conns.len();
-        let mut groups: Vec<Vec<LoadConnection<W>>> = (0..threads).map(|_| Vec::new()).collect();
-        for (i, conn) in conns.into_iter().enumerate() {
-            groups[i % threads].push(conn);
-        }
         let mut quota_left = self.plan.quota;
-        for (i, group) in groups.into_iter().enumerate() {
+        for (i, group) in share_out(conns, threads).into_iter().enumerate() {
             let mut plan = self.plan.clone();
             if let Some(rate) = requests_per_second {
                 plan.pace = LoadPacing::Open(OpenLoopSchedule::new(rate, group.len(), total, i));
@@ -196,7 +196,37 @@ impl WorkerThreads<'_> {
     }
 }
 
+fn share_out<T>(conns: Vec<T>, threads: usize) -> Vec<Vec<T>> {
+    let mut groups: Vec<Vec<T>> = (0..threads).map(|_| Vec::new()).collect();
+    for (i, conn) in conns.into_iter().enumerate() {
+        groups[i % threads].push(conn);
+    }
+    groups
+}
+
+/// What `cluster` and `scale` ask of a run, beyond the flags of `produce`.
+#[derive(Default)]
+pub struct ProduceExtras {
+    /// Gives each partition a consumer of its own, on as many threads as the producers have. Needs a connection for each
+    /// partition. A steered run prints nothing.
+    pub steering: Option<Arc<RunSteering>>,
+    /// Each request has a batch for so many neighbouring partitions. They must have one leader.
+    pub span: Option<i32>,
+}
+
+impl ProduceExtras {
+    fn steered(&self, share: &ConnectionPartitions, is_producer: bool) -> Option<SteeredPartition> {
+        let run = self.steering.clone()?;
+        assert_eq!(share.partitions.len(), 1);
+        Some(SteeredPartition { run, partition: share.partitions[0] as usize, is_producer })
+    }
+}
+
 pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
+    produce_with(args, mode, &ProduceExtras::default())
+}
+
+pub fn produce_with(args: &BenchProduceArgs, mode: RunMode, extras: &ProduceExtras) -> Result<RunSummary> {
     check_run(&args.run)?;
     if args.batch == 0 || args.in_flight == 0 || args.in_flight > IN_FLIGHT_MAX {
         bail!("--batch must be at least 1, and --in-flight 1 to {IN_FLIGHT_MAX}");
@@ -211,7 +241,7 @@ pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
     if is_e2e && args.record_size < STAMP_BYTES {
         bail!("end to end needs a --record-size of at least {STAMP_BYTES} bytes for the time stamp");
     }
-    let PreparedTopic { directory, leaders } = prepare(&args.target)?;
+    let PreparedTopic { directory, leaders, asked } = prepare(&args.target)?;
     let (shares, left_out) = deal(&leaders, args.run.connections);
     if !left_out.is_empty() {
         note(&format!(
@@ -219,7 +249,9 @@ pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
         ));
     }
     let mut client = directory.connect()?;
-    let version = client.version(produce::API_KEY, produce::VERSIONS, "Produce")?;
+    let versions =
+        extras.span.map_or(produce::VERSIONS, |_| (produce::SPANNING_VERSION, produce::SPANNING_VERSION));
+    let version = client.version(produce::API_KEY, versions, "Produce")?;
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let run_id = since_epoch.as_nanos() as u64 ^ (u64::from(std::process::id()) << 48);
     let spec = ProduceSpec {
@@ -244,23 +276,34 @@ pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
         if args.idempotent {
             (own.batch.producer_id, own.batch.producer_epoch) = client.init_producer_id()?;
         }
-        let wire = ProduceWire::new(directory.clone(), own, payload.clone(), &share.partitions);
-        conns.push(LoadConnection::new(index / args.run.threads, wire, stream, args.in_flight, INBOX_BYTES));
+        let wire = |partitions: &[i32]| ProduceWire::new(directory.clone(), own, payload.clone(), partitions);
+        let neighbour = |step| (share.partitions[0] + step) % leaders.len() as i32;
+        let wire = match extras.span {
+            Some(span) => wire(&Vec::from_iter((0..span).map(neighbour))).spanning(),
+            None => wire(&share.partitions),
+        };
+        let mut conn =
+            LoadConnection::new(index / args.run.threads, wire, stream, args.in_flight, INBOX_BYTES);
+        conn.steered = extras.steered(share, true);
+        conns.push(conn);
     }
     let ends_before = directory.offsets(&leaders, LogEdge::End)?;
-    let consumer = match is_e2e {
-        true => Some(consumer_lanes(args, &directory, &leaders, &ends_before, run_id)?),
-        false => None,
+    let consumers = match is_e2e {
+        true => consumer_lanes(args, extras, &directory, &leaders, &ends_before, run_id)?,
+        false => Vec::new(),
     };
     let mut probe = CpuProbe::new(args.run.server_pid, args.run.idle)?;
     let config = RunConfig::of_produce(args, mode, version, leaders.len());
-    let files = ReportFiles::open(&args.output, &config)?;
+    let mut files = ReportFiles::open(&args.output, &config)?;
+    let steering = extras.steering.as_deref();
+    files.shows_progress = steering.is_none();
+    let watch = TopicWatch::start(&directory, &asked);
 
     let window = window(&args.run);
     let consume_target = is_e2e.then(|| Arc::new(ConsumeTarget::default()));
     let requests = args.run.records.map(|records| (records / args.batch as f64).ceil() as u64);
     let plan = WorkerPlan {
-        clock: RunClock::start(),
+        clock: steering.map_or_else(RunClock::start, |it| *it.clock.get_or_init(RunClock::start)),
         window,
         drain_ns: args.run.drain.as_nanos() as u64,
         timeout_ns: args.run.timeout.as_nanos() as u64,
@@ -270,13 +313,13 @@ pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
         records_per_request: args.batch as u64,
         bytes_per_request: (args.batch * args.record_size) as u64,
         consume_target: None,
-        abort: Arc::default(),
+        abort: steering.map_or_else(Arc::default, |it| Arc::clone(&it.abort)),
         spin_ns: if args.spin { SPIN_NS } else { 0 },
     };
     let (notes, seen) = channel();
     let mut worker_threads =
         WorkerThreads { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
-    if let Some(conns) = consumer {
+    for conns in consumers {
         let plan = WorkerPlan {
             pace: LoadPacing::Closed,
             quota: None,
@@ -292,19 +335,21 @@ pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
     let mut outcome = collect(&seen, &roles, &plan, consume_target.as_deref(), &mut probe, files)?;
     let _open: Vec<_> =
         threads.into_iter().map(|thread| thread.join().expect("a worker thread panicked")).collect();
-    let growth = watch_growth(&directory, &leaders, &ends_before, &outcome);
-    Ok(RunSummary::new(config, &mut outcome, growth))
+    let (growth, idle) = watch_growth(&directory, &leaders, &ends_before, &outcome).unzip();
+    let facts = TopicFacts { idle_partitions: idle.unwrap_or(left_out), ..watch.finish() };
+    Ok(RunSummary::new(config, &mut outcome, growth).on_topic(facts))
 }
 
-/// Opens the consumer's connections for an end-to-end run: one per leader, each reading from
-/// the present end of the log.
+/// Opens the connections of each consumer thread for an end-to-end run. They read from the present end of the log.
+/// Unless the run is steered, one thread has one for each leader.
 fn consumer_lanes(
     args: &BenchProduceArgs,
+    extras: &ProduceExtras,
     directory: &LeaderDirectory,
     leaders: &BTreeMap<i32, SocketAddr>,
     ends: &BTreeMap<i32, i64>,
     run_id: u64,
-) -> Result<Vec<LoadConnection<FetchWire>>> {
+) -> Result<Vec<Vec<LoadConnection<FetchWire>>>> {
     let version = directory.connect()?.version(fetch::API_KEY, fetch::VERSIONS, "Fetch")?;
     let spec = FetchSpec {
         version,
@@ -316,14 +361,11 @@ fn consumer_lanes(
         partition_max_bytes: wire_bytes(args.fetch_size),
         stamp_run_id: Some(run_id),
     };
-    let mut by_leader: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
-    for (partition, leader) in leaders {
-        by_leader.entry(*leader).or_default().push(*partition);
-    }
-    let shares: Vec<ConnectionPartitions> = by_leader
-        .into_iter()
-        .map(|(leader, partitions)| ConnectionPartitions { leader, partitions })
-        .collect();
+    let (connections, threads) = match extras.steering {
+        Some(_) => (leaders.len(), args.run.threads),
+        None => (BTreeSet::from_iter(leaders.values()).len(), 1),
+    };
+    let (shares, _) = deal(leaders, connections);
     let streams = connect(&shares)?;
     let conn = |(index, (share, stream)): (usize, (&ConnectionPartitions, BrokerSocket))| {
         let position = |partition: &i32| ConsumeRange {
@@ -333,9 +375,11 @@ fn consumer_lanes(
         };
         let positions = share.partitions.iter().map(position).collect();
         let wire = FetchWire::new(directory.clone(), spec.clone(), positions);
-        LoadConnection::new(index, wire, stream, 1, args.fetch_size + INBOX_BYTES)
+        let mut conn = LoadConnection::new(index / threads, wire, stream, 1, args.fetch_size + INBOX_BYTES);
+        conn.steered = extras.steered(share, false);
+        conn
     };
-    Ok(shares.iter().zip(streams).enumerate().map(conn).collect())
+    Ok(share_out(shares.iter().zip(streams).enumerate().map(conn).collect(), threads))
 }
 
 fn wire_bytes(bytes: usize) -> i32 {
@@ -343,13 +387,13 @@ fn wire_bytes(bytes: usize) -> i32 {
 }
 
 /// Waits up to [`GROWTH_PATIENCE`] for all acknowledged records to appear in the log. Returns the number of records
-/// appended and the number acknowledged, or `None` if the broker does not answer.
+/// appended and the number acknowledged, and the partitions that got none, or `None` if the broker does not answer.
 fn watch_growth(
     directory: &LeaderDirectory,
     leaders: &BTreeMap<i32, SocketAddr>,
     before: &BTreeMap<i32, i64>,
     outcome: &RunResults,
-) -> Option<LogGrowth> {
+) -> Option<(LogGrowth, Vec<i32>)> {
     let start = std::time::Instant::now();
     loop {
         // Leadership may have moved during the run.
@@ -359,7 +403,8 @@ fn watch_growth(
         let grown: i64 = after.iter().map(|(partition, end)| end - before[partition]).sum();
         let growth = LogGrowth { records: grown, acked: outcome.acked };
         if grown >= outcome.acked as i64 || start.elapsed() > GROWTH_PATIENCE {
-            return Some(growth);
+            let idle = after.keys().filter(|partition| after[partition] == before[partition]);
+            return Some((growth, idle.copied().collect()));
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -367,7 +412,7 @@ fn watch_growth(
 
 pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
     check_run(&args.run)?;
-    let PreparedTopic { directory, leaders } = prepare(&args.target)?;
+    let PreparedTopic { directory, leaders, asked } = prepare(&args.target)?;
     let (shares, left_out) = deal(&leaders, args.run.connections);
     if !left_out.is_empty() {
         note(&format!("no connection reaches the leaders of partitions {left_out:?}: they are not read"));
@@ -416,6 +461,7 @@ pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
         config.warmup_s = 0.0;
     }
     let files = ReportFiles::open(&args.output, &config)?;
+    let watch = TopicWatch::start(&directory, &asked);
     let plan = WorkerPlan {
         clock: RunClock::start(),
         window,
@@ -440,7 +486,8 @@ pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
     for thread in threads {
         thread.join().expect("a worker thread panicked");
     }
-    Ok(RunSummary::new(config, &mut outcome, None))
+    Ok(RunSummary::new(config, &mut outcome, None)
+        .on_topic(TopicFacts { idle_partitions: left_out, ..watch.finish() }))
 }
 
 #[cfg(test)]

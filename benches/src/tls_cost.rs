@@ -28,7 +28,7 @@ const REQUESTS_PER_TURN: usize = 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn measure(args: &TlsCostArgs) -> Result<Vec<FloorRow>> {
-    let PreparedTopic { directory, leaders } = prepare(&args.target)?;
+    let PreparedTopic { directory, leaders, .. } = prepare(&args.target)?;
     let (&partition, &leader) = leaders.first_key_value().context("the topic has no partition")?;
     let timestamp_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
     let spec = ProduceSpec {

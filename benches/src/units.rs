@@ -2,7 +2,7 @@
 //!
 //! Everywhere else in this package, times are `u64` nanoseconds.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// Reads a size in bytes: `1024`, `64k`, `1KiB`, `1MiB`. A suffix is always a power of 1024.
 pub fn parse_size(text: &str) -> Result<usize, String> {
@@ -97,6 +97,25 @@ pub fn grouped(value: f64) -> String {
         out.push(c);
     }
     out
+}
+
+/// Formats a count with its noun: `1 node`, `3 nodes`.
+pub fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Formats ids with their noun: `node 3`, `nodes 2, 3`.
+pub fn named<'a>(noun: &str, ids: impl IntoIterator<Item = &'a i32>) -> String {
+    let ids = Vec::from_iter(ids.into_iter().map(i32::to_string));
+    format!("{noun}{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
+}
+
+pub fn percent(share: f64) -> String {
+    format!("{:.0} %", share * 100.0)
+}
+
+pub fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 /// Formats a byte rate in decimal units, which are common for disks and networks: `1.21 GB/s`.

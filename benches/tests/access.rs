@@ -1,4 +1,4 @@
-//! Runs the load generator against a node that demands TLS, a certificate or a login.
+//! Runs the load generator against a running node, which may demand TLS, a certificate or a login.
 
 #![expect(clippy::disallowed_methods, reason = "a test that waits for a real node")]
 #![expect(clippy::unwrap_used, reason = "a test: a failed call is a failed test")]
@@ -147,5 +147,21 @@ fn a_client_certificate_is_shown_and_the_node_is_known_by_name_or_address() {
         let connect = "connect -c 1 -b localhost:PORT --tls-ca node.pem";
         node.bench(&format!("{connect} --tls-cert client.pem --tls-key client.key")).unwrap();
         node.refuses("connect -c 1 -b ADDRESS --tls-ca node.pem", "no connection to a broker");
+    }
+}
+
+#[test]
+fn a_report_has_the_settings_of_the_topic_and_not_those_of_the_flags() {
+    let node = Node::start("existing", &loopback(), "protocol: PLAINTEXT");
+    node.records("produce -b ADDRESS -n 1 --topic-config highwater.durability=fsync");
+    let flags = "--topic-config highwater.durability=replicated --replication 3";
+    let printed = node.bench(&format!("produce -b ADDRESS -n 1 --warmup 0s --json -o out {flags}")).unwrap();
+    let summary: serde_json::Value = serde_json::from_str(&printed).unwrap();
+    assert_eq!(summary["config"]["topic_config"][0][1], "fsync");
+    assert_eq!(summary["topic"]["replicas"], 1);
+    node.bench("compare out/summary.json out/summary.json").unwrap();
+    for file in ["out/summary.json", "out/report.html", "compare.html"] {
+        let text = fs::read_to_string(node.home.join(file)).unwrap();
+        assert!(text.contains("durability=replicated and --replication 3 had no effect"), "{file}");
     }
 }

@@ -1,8 +1,9 @@
-//! Runs `highwater-bench embedded` and `floor replicas`, briefly. No figure is judged.
+//! Runs the commands of `highwater-bench` briefly. No figure is judged.
 
 #![expect(clippy::unwrap_used, reason = "a test: a failed call is a failed test")]
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -22,7 +23,8 @@ fn new_folder(name: &str) -> PathBuf {
 fn run(name: &str, flags: &str) -> Result<Vec<Value>, String> {
     let folder = new_folder(name);
     let output = Command::new(env!("CARGO_BIN_EXE_highwater-bench"))
-        .args(["embedded", "--json", "--warmup=0s", "--duration=300ms"])
+        .args(["embedded", "--json", "--warmup=0s"])
+        .args((!flags.contains("--duration")).then_some("--duration=300ms"))
         .args(flags.split_whitespace())
         .current_dir(&folder)
         .output()
@@ -67,10 +69,18 @@ fn every_reader_is_measured_on_one_node() {
 
 #[test]
 fn several_threads_share_a_producer() {
-    let flags = format!("--set {SMALL} --set cores.pin=false --threads 4 --in-flight 256 --reader consumer");
+    let flags = format!(
+        "--set {SMALL} --set cores.pin=false --threads 4 --spread -p 2 --in-flight 256 --reader consumer"
+    );
     let rows = run("threads", &flags).unwrap();
     // On a starved machine the threads may begin too late for a latency.
     assert_eq!(names_of_measured(&rows, "per_second"), ["node: acknowledgement", "node: consumer"]);
+}
+
+#[test]
+fn a_rate_that_is_not_reached_is_told() {
+    let flags = format!("--set {SMALL} --set cores.pin=false --rate 1000M --duration 2us --record-size 8");
+    assert_eq!(run("unreached", &flags).unwrap()[0]["warnings"][0]["kind"], "rate-not-held");
 }
 
 #[test]
@@ -78,7 +88,10 @@ fn the_tutorial_on_measuring_runs() {
     let data = new_folder("tutorial");
     let mut config = Config::new(data.join("node"));
     (config.cores.shard_count, config.cores.pin) = (Some(1), Some(false));
+    // No other test takes ports at this address.
+    config.admin.addr = Some(TcpListener::bind("127.0.7.7:0").unwrap().local_addr().unwrap());
     let engine = Engine::start(config).unwrap();
+    let admin = engine.addresses().admin.unwrap();
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/measuring.md")).unwrap();
     let script = String::from_iter(page.split("```").filter_map(|block| block.strip_prefix("sh run\n")));
     assert!(script.contains("127.0.0.1:9092"), "{script}");
@@ -89,6 +102,7 @@ fn the_tutorial_on_measuring_runs() {
     let brief = format!(
         r#"highwater-bench() {{
           case "$1 $2" in
+            cluster*) "$PROGRAM" "$@" --duration 1s --rounds 1 --disk-bytes 1GiB --disk-percent 100 --admin {admin} ;;
             floor*) "$PROGRAM" "$@" --duration 50ms ;;
             produce*) "$PROGRAM" "$@" --duration 200ms --warmup 0s --drain 120s --timeout 120s ;;
             "embedded --nodes") "$PROGRAM" "$@" --duration 200ms --warmup 0s {cluster} ;;
@@ -102,7 +116,9 @@ fn the_tutorial_on_measuring_runs() {
     let [printed, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(output.status.success(), "{printed}{errors}");
     assert_eq!(printed.matches("in this process").count(), 4, "{printed}");
-    assert!(printed.contains("report.html"), "{printed}");
+    assert!(printed.contains("acknowledged records arrived") && printed.contains("report.html"), "{printed}");
+    let image = engine.client().snapshot_blocking().unwrap().image;
+    assert!(image.topics().all(|topic| !topic.name.starts_with("highwater-bench")));
     engine.stop().unwrap();
     fs::remove_dir_all(data).unwrap();
 }

@@ -46,7 +46,8 @@ impl AdminArgs {
     }
 
     /// Sends a GET request for `path`. Each call gets the full `--timeout`.
-    pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+    #[doc(hidden)]
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         AdminHttpClient::new(self)?.get(path)?.read()
     }
 

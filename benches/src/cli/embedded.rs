@@ -7,12 +7,15 @@ use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
+use super::OutputArgs;
 use crate::units::{parse_count, parse_duration, parse_key_value, parse_size};
 
 /// A record's value begins with the time at which it was due.
 pub const STAMP_BYTES: usize = size_of::<u64>();
 
 #[derive(Debug, Args)]
+#[command(mut_arg("out", |arg| arg.help("Folder for report.html and summary.json [default: ./bench-results/TIME-embedded]")))]
+#[command(mut_arg("json", |arg| arg.help("Print the rows as JSON, and write files only with --out")))]
 pub struct EmbeddedArgs {
     /// Open loop: records per second (5000, 5k). Latency counts from when a record was due
     #[arg(long, short = 'r', value_parser = parse_count)]
@@ -53,9 +56,8 @@ pub struct EmbeddedArgs {
     /// Pin the threads that read. A subscriber runs on a shard
     #[arg(long, value_name = "CORE", requires = "reader")]
     pub reader_core: Option<usize>,
-    /// Print the results as JSON
-    #[arg(long)]
-    pub json: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
 
     /// Folder on the disk to measure; the nodes' data is removed from it at the end
     #[arg(long, default_value = ".", help_heading = "Cluster")]
@@ -66,9 +68,13 @@ pub struct EmbeddedArgs {
     /// Whether the node in this process leads, or another one
     #[arg(long, value_enum, default_value = "near", help_heading = "Cluster")]
     pub leader: LeaderPlace,
-    /// Partitions of the topic. The first gets all records, and readers also wait for the others
-    #[arg(long, short = 'p', default_value_t = 1, value_parser = value_parser!(u32).range(1..=10_000), help_heading = "Cluster")]
-    pub partitions: u32,
+    /// Partitions of the topic. Without --spread the first gets all records, and readers also wait for the others
+    /// [default: 1, or with --spread one for each shard of the node in this process]
+    #[arg(long, short = 'p', value_parser = value_parser!(u32).range(1..=10_000), help_heading = "Cluster")]
+    pub partitions: Option<u32>,
+    /// Load all shards: send the records to all partitions in turn
+    #[arg(long, conflicts_with_all = ["rival", "fault"], help_heading = "Cluster")]
+    pub spread: bool,
     /// Setting of the topic, e.g. highwater.durability=replicated (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value, help_heading = "Cluster")]
     pub topic_config: Vec<(String, String)>,
@@ -152,6 +158,7 @@ impl EmbeddedArgs {
             "with --reader or --rival, --record-size must be at least {STAMP_BYTES}: a record carries its time"
         );
         if self.brokers.is_some() {
+            ensure!(!self.spread || self.partitions.is_some(), "with --brokers, --spread needs --partitions");
             ensure!(
                 !self.clients().contains(&ClientKind::Node) && !self.reader.contains(&ReaderKind::Subscriber),
                 "`--client node` and `--reader subscriber` need a node in this process: use --config, not --brokers"

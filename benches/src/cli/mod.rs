@@ -34,6 +34,8 @@ pub struct BenchCli {
 
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
+    /// Find how much a cluster can take, at what latency, and what limits it. This saturates the cluster
+    Cluster(ClusterArgs),
     /// Measure produce throughput, and the latency from scheduled send time to acknowledgement
     Produce(BenchProduceArgs),
     /// Measure end-to-end latency, from a record's scheduled send time to its arrival at a consumer
@@ -63,6 +65,60 @@ pub enum BenchCommand {
     /// Run the server process for a `floor` network benchmark (internal)
     #[command(subcommand, hide = true)]
     Peer(FloorPeerCommand),
+}
+
+impl BenchCommand {
+    /// Parses a command that another command runs as one of its steps.
+    pub fn of_line(line: &str) -> Result<BenchCommand, clap::Error> {
+        Ok(BenchCli::try_parse_from(std::iter::once("bench").chain(line.split_whitespace()))?.command)
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("out", |arg| arg.help("Folder for report.html and summary.json [default: ./bench-results/TIME-cluster]")))]
+pub struct ClusterArgs {
+    /// Bootstrap brokers, HOST or HOST:PORT, comma-separated
+    #[arg(
+        id = "bootstrap",
+        long = "brokers",
+        visible_alias = "bootstrap",
+        short = 'b',
+        value_name = "BROKERS"
+    )]
+    #[arg(default_value = "127.0.0.1:9092", value_delimiter = ',')]
+    pub brokers: Vec<String>,
+    /// The admin address of every node, comma-separated, for its metrics [default: port 9094 of each node's host]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    pub admin: Vec<String>,
+    /// About how long the whole command takes
+    #[arg(long, short = 'd', default_value = "5m", value_parser = parse_duration)]
+    pub duration: Duration,
+    /// How often each rate is measured
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// Bytes of each record's value
+    #[arg(long, short = 's', default_value = "1KiB", value_parser = parse_size)]
+    pub record_size: usize,
+    /// Records per batch, at every rate [default: what gives the top rate, and fewer at lower rates]
+    #[arg(long, short = 'B', value_parser = clap::value_parser!(u32).range(1..))]
+    pub batch: Option<u32>,
+    /// Partitions, each with a producer and a consumer [default: two for each shard]
+    #[arg(long, short = 'p', value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    pub partitions: Option<u16>,
+    /// Replicas of each partition [default: 3, or as many as there are nodes]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
+    pub replication: Option<u8>,
+    /// Setting of the topic, e.g. highwater.durability=replicated (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
+    pub topic_config: Vec<(String, String)>,
+    /// The most that the topic takes on a node, if that is less than a quarter of the node's room
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub disk_bytes: Option<usize>,
+    /// No disk gets fuller than this. Pass your `cluster.balancer.disk_percent_max`, if you have changed it
+    #[arg(long, default_value_t = 85, value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub disk_percent: u8,
+    #[command(flatten)]
+    pub output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -553,7 +609,7 @@ pub struct ScaleArgs {
     /// Records in a request
     #[arg(long, default_value_t = 4)]
     pub batch: usize,
-    /// How long each number of shards is measured
+    /// How long each of the four loads is measured, for each number of shards
     #[arg(long, short = 'd', default_value = "5s", value_parser = parse_duration)]
     pub duration: Duration,
     /// The page with the plots

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use highwater::api::{ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder};
 use highwater::config::{NodeId, Setting, Sources};
 use highwater::metadata::request::{NewTopic, Reply, Request};
 use highwater::shards::ids::PartitionIndex;
 use highwater::{Config, Engine, ErrorKind, Reason, Remote, Topic};
 use rustix::process::{Pid, Signal};
 
+use super::handles::BenchHandles;
 use super::readers::SubscriberProtocol;
 use crate::cli::embedded::{ClientKind, EmbeddedArgs, LeaderFault, LeaderPlace, ReaderKind};
 use crate::floor::PeerProcess;
@@ -30,6 +30,7 @@ const SHARED_CORES: [(&str, &str); 3] =
 
 pub struct BenchCluster {
     pub topic: String,
+    pub partitions: u32,
     pub subscriber: SubscriberProtocol,
     /// The leader that the topic was given. `None` if the cluster has chosen.
     pub leader: Option<NodeId>,
@@ -48,6 +49,7 @@ impl BenchCluster {
         let mut cluster = Self {
             topic: format!("highwater-bench-{seconds}-{pid}"),
             subscriber: SubscriberProtocol::default(),
+            partitions: args.partitions.unwrap_or(1),
             leader: None,
             brokers: args.brokers.clone(),
             engine: None,
@@ -95,6 +97,10 @@ impl BenchCluster {
         }
         engine.advice().iter().for_each(|advice| eprintln!("advice: {advice}"));
         self.brokers = engine.addresses().clients.as_ref().map(SocketAddr::to_string);
+        if args.spread && args.partitions.is_none() {
+            self.partitions =
+                engine.client().snapshot_blocking().context("the node has ended")?.shards.len() as u32;
+        }
         self.engine = Some((id, engine));
         Ok(())
     }
@@ -106,7 +112,7 @@ impl BenchCluster {
         let settings = settings.chain(args.topic_config.iter().cloned());
         let mut ready = match &self.engine {
             None => {
-                let topic = Topic::new(&self.topic).partitions(args.partitions).replicas(args.nodes);
+                let topic = Topic::new(&self.topic).partitions(self.partitions).replicas(args.nodes);
                 let topic = settings.fold(topic, |topic, (key, value)| topic.setting(key, value));
                 let remote = Remote::connect(self.brokers()?)?;
                 self.may_have_topic = true;
@@ -117,7 +123,7 @@ impl BenchCluster {
                 (self.leader, self.may_have_topic) = (Some(replicas[0]), true);
                 let topics = vec![NewTopic {
                     name: self.topic.clone(),
-                    assignment: (0..args.partitions)
+                    assignment: (0..self.partitions)
                         .map(|at| (PartitionIndex(at), replicas.clone()))
                         .collect(),
                     config: settings.map(|(key, value)| (key, Some(value))).collect(),
@@ -136,6 +142,11 @@ impl BenchCluster {
 
     pub fn engine(&self) -> &Engine {
         &self.engine.as_ref().expect("the flags were checked").1
+    }
+
+    /// Returns the addresses of the protocols that the node in this process serves.
+    pub fn listeners(&self) -> &[SocketAddr] {
+        self.engine.as_ref().map_or(&[], |(_, engine)| &engine.addresses().protocols)
     }
 
     pub fn brokers(&self) -> Result<&str> {
@@ -273,41 +284,5 @@ pub fn serve(keys: &[(String, String)]) -> Result<()> {
     }
     loop {
         std::thread::park();
-    }
-}
-
-/// The source of one client's handles.
-pub enum BenchHandles<'a> {
-    Node(&'a Engine),
-    Remote(Remote),
-}
-
-impl BenchHandles<'_> {
-    pub fn producer(&self, topic: &str) -> ProducerBuilder {
-        match self {
-            Self::Node(engine) => engine.producer(topic),
-            Self::Remote(remote) => remote.producer(topic),
-        }
-    }
-
-    pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
-        match self {
-            Self::Node(engine) => engine.consumer(topic),
-            Self::Remote(remote) => remote.consumer(topic),
-        }
-    }
-
-    pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
-        match self {
-            Self::Node(engine) => engine.group(group, topic),
-            Self::Remote(remote) => remote.group(group, topic),
-        }
-    }
-
-    pub fn queue(&self, group: &str, topic: &str) -> highwater::Result<QueueBuilder> {
-        match self {
-            Self::Node(engine) => Ok(engine.queue(group, topic)),
-            Self::Remote(remote) => remote.queue(group, topic),
-        }
     }
 }

@@ -1,6 +1,7 @@
 //! The thread that publishes, and that takes the acknowledgements while no record is due.
 
 use std::collections::VecDeque;
+use std::iter::Cycle;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ const RECORDS_PER_READING_MAX: usize = 16;
 pub struct TimedPublisher<'a> {
     producer: &'a Producer,
     value: Vec<u8>,
+    partitions: Cycle<Range<u32>>,
     /// The records that are not acknowledged yet, with their due times.
     in_flight: VecDeque<(u64, Delivery)>,
     acknowledged: LatencyTally,
@@ -35,6 +37,7 @@ impl<'a> TimedPublisher<'a> {
     pub fn run(
         producer: &'a Producer,
         args: &EmbeddedArgs,
+        partitions: Range<u32>,
         window_ns: Range<u64>,
         mut fault: Option<impl FnOnce() -> Result<()>>,
     ) -> Result<LatencyTally> {
@@ -42,7 +45,14 @@ impl<'a> TimedPublisher<'a> {
         let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
         let (end_ns, acknowledged) = (window_ns.end, LatencyTally::new(window_ns));
         let (value, in_flight) = (vec![7; args.record_size], VecDeque::new());
-        let mut this = Self { producer, value, in_flight, acknowledged, read_ns: now_ns() };
+        let mut this = Self {
+            producer,
+            value,
+            partitions: partitions.cycle(),
+            in_flight,
+            acknowledged,
+            read_ns: now_ns(),
+        };
         match args.rate {
             Some(rate) => {
                 let schedule = OpenLoopSchedule::new(rate, 1, 1, 0).starting_at(now_ns());
@@ -91,8 +101,9 @@ impl<'a> TimedPublisher<'a> {
         if let Some(stamp) = self.value.first_chunk_mut::<STAMP_BYTES>() {
             *stamp = due_ns.to_le_bytes();
         }
+        let partition = self.partitions.next().expect("a topic has partitions");
         loop {
-            if let Ok(delivery) = self.producer.try_enqueue(Record::new(&self.value).partition(0)) {
+            if let Ok(delivery) = self.producer.try_enqueue(Record::new(&self.value).partition(partition)) {
                 self.in_flight.push_back((due_ns, delivery));
                 return Ok(());
             }

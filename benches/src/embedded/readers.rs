@@ -5,7 +5,7 @@
     reason = "another thread takes a reader's lock only before and after a turn"
 )]
 
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, bail};
 use highwater::api::ProtocolLimits;
 use highwater::{GroupEvent, Protocol, Records, Session, Start};
 
-use super::cluster::{BenchCluster, BenchHandles};
+use super::handles::BenchHandles;
 use super::tally::{LatencyTally, now_ns};
 use crate::cli::embedded::ReaderKind;
 use crate::waiting::{SLICE, until};
@@ -55,18 +55,20 @@ pub struct BenchReader {
 impl BenchReader {
     pub fn start(
         kind: ReaderKind,
-        cluster: &BenchCluster,
+        topic: &str,
+        subscriber: &SubscriberProtocol,
+        listeners: &[SocketAddr],
         handles: &BenchHandles<'_>,
         core: Option<usize>,
     ) -> Result<Self> {
         let tally = Mutex::new(LatencyTally::new(0..0));
         let state =
             Arc::new(ReaderState { tally, failure: Mutex::default(), is_over: AtomicBool::new(false) });
-        let (topic, group) = (&cluster.topic, format!("{}-{}", cluster.topic, now_ns()));
+        let group = format!("{topic}-{}", now_ns());
         match kind {
             ReaderKind::Subscriber => {
-                *locked(&cluster.subscriber.0) = Some((topic.clone(), Arc::clone(&state)));
-                let connection = TcpStream::connect(cluster.engine().addresses().protocols[0])?;
+                *locked(&subscriber.0) = Some((topic.to_owned(), Arc::clone(&state)));
+                let connection = TcpStream::connect(listeners[0])?;
                 return Ok(Self { state, _connection: Some(connection) });
             }
             ReaderKind::Consumer => {

@@ -7,7 +7,11 @@ use std::time::Instant;
 use hdrhistogram::Histogram;
 
 use crate::floor::FloorRow;
-use crate::load::recorder::latency_histogram;
+use crate::load::SECOND;
+use crate::load::recorder::{
+    IntervalStats, LATENCY_NS_MAX, LatencyKind, RunPhase, StallDetector, TroubleCounts, latency_histogram,
+};
+use crate::results::{RunResults, TimelinePoint};
 
 /// The clock of all threads.
 pub fn now_ns() -> u64 {
@@ -24,35 +28,102 @@ pub struct LatencyTally {
     /// When the first record arrived that was due in the window.
     pub first_arrival_ns: Option<u64>,
     latencies: Histogram<u64>,
-    arrivals: u64,
+    stalls: u64,
+    detector: StallDetector,
+    /// The latencies of the records that arrived in each second of the window, with two digits.
+    seconds: Vec<Histogram<u32>>,
 }
 
 impl LatencyTally {
     pub fn new(window_ns: Range<u64>) -> Self {
         let latencies = latency_histogram();
-        Self { window_ns, due_ns_max: None, first_arrival_ns: None, latencies, arrivals: 0 }
+        Self {
+            window_ns,
+            due_ns_max: None,
+            first_arrival_ns: None,
+            latencies,
+            stalls: 0,
+            detector: StallDetector::default(),
+            seconds: Vec::new(),
+        }
     }
 
     pub fn record(&mut self, due_ns: u64, now_ns: u64) {
         if self.window_ns.contains(&due_ns) {
             self.latencies.saturating_record(now_ns.saturating_sub(due_ns));
+            self.stalls += u64::from(self.detector.begins_stall(due_ns, now_ns));
             self.first_arrival_ns.get_or_insert(now_ns);
         }
-        self.arrivals += u64::from(self.window_ns.contains(&now_ns));
+        if self.window_ns.contains(&now_ns) {
+            let at = (now_ns - self.window_ns.start) / SECOND;
+            self.second(at as usize).saturating_record(now_ns.saturating_sub(due_ns));
+        }
         self.due_ns_max = self.due_ns_max.max(Some(due_ns));
+    }
+
+    fn second(&mut self, at: usize) -> &mut Histogram<u32> {
+        while self.seconds.len() <= at {
+            self.seconds
+                .push(Histogram::new_with_bounds(64, LATENCY_NS_MAX, 2).expect("the bounds are valid"));
+        }
+        &mut self.seconds[at]
+    }
+
+    fn arrivals(&self) -> u64 {
+        self.seconds.iter().map(Histogram::len).sum()
+    }
+
+    /// Returns how many of the records that were due in the window have arrived.
+    pub fn measured(&self) -> u64 {
+        self.latencies.len()
     }
 
     /// Adds the tally of another thread, which has the same window.
     pub fn merge(mut self, other: Self) -> Self {
         self.latencies.add(other.latencies).expect("both have the same range");
-        self.arrivals += other.arrivals;
+        self.stalls += other.stalls;
+        for (at, second) in other.seconds.iter().enumerate() {
+            self.second(at).add(second).expect("both have the same range");
+        }
         self.due_ns_max = self.due_ns_max.max(other.due_ns_max);
         self.first_arrival_ns = self.first_arrival_ns.into_iter().chain(other.first_arrival_ns).min();
         self
     }
 
+    pub fn results(&self, record_bytes: u64) -> RunResults {
+        let (records, window_ns) = (self.arrivals(), self.window_ns.end - self.window_ns.start);
+        let point = |(at, second): (usize, &Histogram<u32>)| TimelinePoint {
+            at: at as f64,
+            length: (window_ns as f64 / 1e9 - at as f64).min(1.0),
+            records: second.len(),
+            bytes: second.len() * record_bytes,
+            p50_ns: second.value_at_quantile(0.5),
+            p99_ns: second.value_at_quantile(0.99),
+            max_ns: second.max(),
+            troubles: 0,
+        };
+        RunResults {
+            window_ns,
+            answers: IntervalStats {
+                latencies: self.latencies.clone(),
+                stalls: self.stalls,
+                requests: records,
+                records,
+                bytes: records * record_bytes,
+                ..IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, window_ns)
+            },
+            arrivals: None,
+            points: self.seconds.iter().enumerate().map(point).collect(),
+            acked: records,
+            received: None,
+            troubles: TroubleCounts::default(),
+            cpu: None,
+            failure: None,
+        }
+    }
+
     pub fn row(&self, name: String, record_bytes: usize) -> FloorRow {
-        let rate = self.arrivals as f64 * 1e9 / (self.window_ns.end - self.window_ns.start) as f64;
+        let rate = self.arrivals() as f64 * 1e9 / (self.window_ns.end - self.window_ns.start) as f64;
         let row = FloorRow::new(name, rate, rate * record_bytes as f64);
         if self.latencies.is_empty() { row } else { row.with_latency(&self.latencies) }
     }

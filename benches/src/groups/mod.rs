@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicI16, AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::{JoinHandle, sleep};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
@@ -31,11 +31,12 @@ use crate::load::recorder::{LatencyKind, MeasuredWindow, WorkerReport};
 use crate::load::schedule::LoadPacing;
 use crate::load::worker::WorkerPlan;
 use crate::load::{LoadWireError, RunClock};
+use crate::readback::{TopicRequest, TopicWatch};
 use crate::report::summary::groups::{CoordinatorFailover, GroupsReport};
 use crate::report::summary::{RunConfig, RunSummary};
 use crate::report::{ReportFiles, note};
 use crate::socket::resolve;
-use crate::units::grouped;
+use crate::units::{grouped, unix_ms};
 
 const CLIENT_ID: &str = "highwater-bench";
 /// Approximate limit on the connections to one broker when idle single-member groups share connections.
@@ -138,7 +139,8 @@ pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
         configs: Vec::new(),
         replicas: Vec::new(),
     };
-    let partitions = directory.ensure_topic(&spec)?.0.len() as i32;
+    let (leaders, is_created) = directory.ensure_topic(&spec)?;
+    let partitions = leaders.len() as i32;
     if partitions < wanted {
         bail!("topic `{}` has {partitions} partitions, not {wanted}: use another --topic", args.topic);
     }
@@ -173,6 +175,10 @@ pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
     drop(notes);
     let threads = wait_for_members(args, &start, threads)?;
 
+    let watch = TopicWatch::start(
+        &directory,
+        &TopicRequest { is_created, replicas: args.replication, settings: Vec::new() },
+    );
     let begin_ns = start.clock.now();
     let start_ns = begin_ns + args.warmup.as_nanos() as u64;
     let plan = WorkerPlan {
@@ -200,7 +206,7 @@ pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
         outages.extend(disruptions.outages);
     }
     report.failover = args.failover.then(|| CoordinatorFailover::of(&outages));
-    let mut summary = RunSummary::new(config, &mut outcome, None);
+    let mut summary = RunSummary::new(config, &mut outcome, None).on_topic(watch.finish());
     summary.groups = Some(report);
     Ok(summary)
 }
@@ -219,10 +225,6 @@ fn check(args: &GroupsArgs) -> Result<()> {
         bail!("--heartbeat must be above 0 and at most {HEARTBEAT_MAX:?}");
     }
     Ok(())
-}
-
-fn unix_ms() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 /// Starts the client threads and distributes the members among them. Each run uses new group names, so that a rebalance

@@ -82,11 +82,25 @@ pub fn build(spec: &BatchTemplateSpec) -> BatchTemplate {
     BatchTemplate { bytes, first_value_at }
 }
 
-/// Returns the CRC-32C of a buffer that consists of the modified prefix `changed` and an unmodified suffix. The suffix
-/// is not read: `tail_crc` is its known CRC, and `tail_bytes` is its length.
-pub fn crc_of_changed(changed: &[u8], tail_crc: u32, tail_bytes: usize) -> u32 {
-    let head = u64::from(crc32_iscsi(changed));
-    checksum_combine(CrcAlgorithm::Crc32Iscsi, head, u64::from(tail_crc), tail_bytes as u64) as u32
+/// Computes the CRC-32C of buffers that end with the same bytes, without reading those again.
+#[derive(Clone)]
+pub struct TailChecksum {
+    tail_crc: u32,
+    /// What each bit of the head's CRC adds to the whole's. Combining two CRCs is linear, and too slow for each request.
+    of_bit: [u32; 32],
+}
+
+impl TailChecksum {
+    pub fn new(tail: &[u8]) -> TailChecksum {
+        let of_bit =
+            |bit: usize| checksum_combine(CrcAlgorithm::Crc32Iscsi, 1u64 << bit, 0, tail.len() as u64) as u32;
+        TailChecksum { tail_crc: crc32_iscsi(tail), of_bit: std::array::from_fn(of_bit) }
+    }
+
+    pub fn with_head(&self, head: &[u8]) -> u32 {
+        let head_crc = crc32_iscsi(head);
+        (0..32).filter(|bit| head_crc >> bit & 1 == 1).fold(self.tail_crc, |crc, bit| crc ^ self.of_bit[bit])
+    }
 }
 
 fn put_varint(out: &mut Vec<u8>, value: i64) {
@@ -237,7 +251,8 @@ mod tests {
     fn the_checksum_of_a_changed_head_equals_the_checksum_of_the_whole() {
         let batch = build(&spec(100, 1000));
         let covered = &batch.bytes[ATTRIBUTES_AT..];
-        let (head, tail) = covered.split_at(60);
-        assert_eq!(crc_of_changed(head, crc32_iscsi(tail), tail.len()), crc32_iscsi(covered));
+        for (head, tail) in [60, covered.len()].map(|at| covered.split_at(at)) {
+            assert_eq!(TailChecksum::new(tail).with_head(head), crc32_iscsi(covered));
+        }
     }
 }

@@ -35,7 +35,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Lowest and highest version of the Metadata API that this client uses. This range and the ranges below exclude
 /// versions with flexible encoding or topic ids.
-const METADATA: (i16, i16) = (1, 8);
+pub const METADATA: (i16, i16) = (1, 8);
 const CREATE_TOPICS: (i16, i16) = (2, 4);
 const INIT_PRODUCER_ID: (i16, i16) = (0, 1);
 const LIST_OFFSETS: (i16, i16) = (1, 5);
@@ -255,7 +255,7 @@ pub fn topic_name(topic: &str) -> TopicName {
     TopicName(StrBytes::from_string(topic.to_owned()))
 }
 
-fn check(code: i16, call: &str) -> Result<()> {
+pub fn check(code: i16, call: &str) -> Result<()> {
     if code == 0 { Ok(()) } else { bail!("{call} was answered with {}", error_name(code)) }
 }
 

@@ -3,6 +3,7 @@
 
 pub mod batch;
 pub mod client;
+pub mod describe;
 pub mod fetch;
 pub mod produce;
 

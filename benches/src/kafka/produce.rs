@@ -9,9 +9,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crc_fast::crc32_iscsi;
-
-use super::batch::{self, ATTRIBUTES_AT, BatchTemplateSpec, CRC_AT, HEADER_BYTES, SEQUENCE_AT, STAMP_BYTES};
+use super::batch::{
+    self, ATTRIBUTES_AT, BatchTemplateSpec, CRC_AT, HEADER_BYTES, SEQUENCE_AT, STAMP_BYTES, TailChecksum,
+};
 use super::client::LeaderDirectory;
 use super::{ErrorAction, ResponseCursor, judge, whole_frame};
 use crate::load::{
@@ -22,6 +22,10 @@ pub const API_KEY: i16 = 0;
 /// Lowest and highest version of Produce requests that this module encodes.
 pub const VERSIONS: (i16, i16) = (3, 8);
 
+/// The version of requests for several partitions. In its answers, [`AFTER_CODE_BYTES`] follow each error code.
+pub const SPANNING_VERSION: i16 = 7;
+
+const AFTER_CODE_BYTES: usize = 24;
 const CORRELATION_AT: usize = 8;
 
 /// What one connection produces.
@@ -43,7 +47,7 @@ pub struct ProduceSpec {
 pub struct ProducePayload {
     batch_head: Arc<[u8]>,
     tail: Arc<[u8]>,
-    tail_crc: u32,
+    checksum: TailChecksum,
     stamp_at: Option<usize>,
 }
 
@@ -60,7 +64,12 @@ impl ProducePayload {
             head_bytes = built.first_value_at + STAMP_BYTES;
         }
         let tail = bytes.split_off(head_bytes);
-        ProducePayload { batch_head: bytes.into(), tail_crc: crc32_iscsi(&tail), tail: tail.into(), stamp_at }
+        ProducePayload {
+            batch_head: bytes.into(),
+            checksum: TailChecksum::new(&tail),
+            tail: tail.into(),
+            stamp_at,
+        }
     }
 }
 
@@ -113,6 +122,7 @@ pub struct ProduceWire {
     next_frame: usize,
     next_correlation: i32,
     batch_bytes: u64,
+    batches_per_request: usize,
 }
 
 impl ProduceWire {
@@ -129,13 +139,41 @@ impl ProduceWire {
         batch_head[51..53].copy_from_slice(&spec.batch.producer_epoch.to_be_bytes());
         let sequence: i32 = if spec.batch.producer_id < 0 { -1 } else { 0 };
         batch_head[SEQUENCE_AT..SEQUENCE_AT + 4].copy_from_slice(&sequence.to_be_bytes());
-        let crc = batch::crc_of_changed(&batch_head[ATTRIBUTES_AT..], payload.tail_crc, payload.tail.len());
+        let crc = payload.checksum.with_head(&batch_head[ATTRIBUTES_AT..]);
         batch_head[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_be_bytes());
         payload.batch_head = batch_head.into();
         let frames =
             partitions.iter().map(|partition| ProduceHead::new(&spec, &payload, *partition)).collect();
         let batch_bytes = (spec.batch.records * spec.batch.value_bytes) as u64;
-        ProduceWire { directory, spec, payload, frames, next_frame: 0, next_correlation: 0, batch_bytes }
+        ProduceWire {
+            directory,
+            spec,
+            payload,
+            frames,
+            next_frame: 0,
+            next_correlation: 0,
+            batch_bytes,
+            batches_per_request: 1,
+        }
+    }
+
+    /// Makes each request carry a batch for every partition of the connection.
+    pub fn spanning(mut self) -> ProduceWire {
+        assert!(!self.is_idempotent() && self.payload.stamp_at.is_none(), "only the first batch can vary");
+        assert_eq!(self.spec.version, SPANNING_VERSION);
+        self.batches_per_request = self.frames.len();
+        let mut tail = self.payload.tail.to_vec();
+        // Before a batch stand the number of partitions, the partition's index and the batch's length, in 4 bytes each.
+        for other in self.frames.drain(1..) {
+            tail.extend_from_slice(&other.head[other.batch_at - 8..]);
+            tail.extend_from_slice(&self.payload.tail);
+        }
+        let ProduceHead { head, batch_at, .. } = &mut self.frames[0];
+        let length = (head.len() + tail.len() - 4) as i32;
+        head[..4].copy_from_slice(&length.to_be_bytes());
+        head[*batch_at - 12..][..4].copy_from_slice(&(self.batches_per_request as i32).to_be_bytes());
+        self.payload.tail = tail.into();
+        self
     }
 
     fn is_idempotent(&self) -> bool {
@@ -145,6 +183,10 @@ impl ProduceWire {
 
 /// Returns the error code of a complete answer, which must be for exactly one partition.
 pub fn error_code(expected: i32, frame: &[u8]) -> Result<i16, LoadWireError> {
+    first_error_code(expected, frame, 1)
+}
+
+fn first_error_code(expected: i32, frame: &[u8], partitions: usize) -> Result<i16, LoadWireError> {
     let mut cursor = ResponseCursor::new(&frame[4..]);
     let cut = || LoadWireError::Malformed("a produce answer is too short");
     let correlation = cursor.i32().ok_or_else(cut)?;
@@ -154,12 +196,19 @@ pub fn error_code(expected: i32, frame: &[u8]) -> Result<i16, LoadWireError> {
     let mut partition_error = || {
         cursor.array(1).filter(|topics| *topics == 1)?;
         cursor.string()?;
-        cursor.array(1).filter(|partitions| *partitions == 1)?;
-        cursor.i32()?;
-        cursor.i16()
+        cursor.array(1).filter(|count| *count == partitions)?;
+        for at in 0..partitions {
+            cursor.take(if at == 0 { 0 } else { AFTER_CODE_BYTES })?;
+            cursor.i32()?;
+            match cursor.i16()? {
+                0 => {}
+                code => return Some(code),
+            }
+        }
+        Some(0)
     };
     partition_error()
-        .ok_or(LoadWireError::Malformed("a produce answer is not for one topic and one partition"))
+        .ok_or(LoadWireError::Malformed("a produce answer is not for the partitions of its request"))
 }
 
 /// Encodes one whole request with the correlation id 0.
@@ -194,11 +243,7 @@ impl LoadWire for ProduceWire {
             if let Some(at) = self.payload.stamp_at {
                 batch[at..at + 8].copy_from_slice(&ticket.due_ns.to_be_bytes());
             }
-            let crc = batch::crc_of_changed(
-                &batch[ATTRIBUTES_AT..],
-                self.payload.tail_crc,
-                self.payload.tail.len(),
-            );
+            let crc = self.payload.checksum.with_head(&batch[ATTRIBUTES_AT..]);
             batch[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_be_bytes());
         }
         out.push(&frame.head, &self.payload.tail);
@@ -211,15 +256,15 @@ impl LoadWire for ProduceWire {
         _: &mut Vec<BatchArrival>,
     ) -> Result<Option<ParsedReply>, LoadWireError> {
         let Some(total) = whole_frame(bytes)? else { return Ok(None) };
-        let code = error_code(ticket.correlation, &bytes[..total])?;
+        let code = first_error_code(ticket.correlation, &bytes[..total], self.batches_per_request)?;
         let answer = match judge(code, self.is_idempotent()) {
             ErrorAction::Success => ReplyStatus::Done,
             ErrorAction::Retry => ReplyStatus::Retry { code, moved: false },
             ErrorAction::Moved => ReplyStatus::Retry { code, moved: true },
             ErrorAction::Refuse => ReplyStatus::Refused { code },
         };
-        let records = if answer == ReplyStatus::Done { self.spec.batch.records as u64 } else { 0 };
-        let bytes = if answer == ReplyStatus::Done { self.batch_bytes } else { 0 };
+        let batches = if answer == ReplyStatus::Done { self.batches_per_request as u64 } else { 0 };
+        let (records, bytes) = (batches * self.spec.batch.records as u64, batches * self.batch_bytes);
         Ok(Some(ParsedReply { consumed: total, records, bytes, answer }))
     }
 
@@ -316,6 +361,26 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_spanning_request_has_a_batch_for_each_partition_and_fails_with_any() {
+        let (mut wire, mut out) =
+            (wire(SPANNING_VERSION, -1, None, 3, 100).spanning(), RequestBuffer::default());
+        wire.encode(&mut RequestTicket::new(1, 0, 0), &mut out);
+        let mut bytes = sent(&mut out);
+        assert_eq!(bytes.get_i32() as usize, bytes.len());
+        RequestHeader::decode(&mut bytes, 1).unwrap();
+        let topic = ProduceRequest::decode(&mut bytes, SPANNING_VERSION).unwrap().topic_data.remove(0);
+        let count = |log: Option<Bytes>| RecordBatchDecoder::decode(&mut log.unwrap()).unwrap().records.len();
+        let batches = topic.partition_data.into_iter().map(|data| (data.index, count(data.records)));
+        assert_eq!(Vec::from_iter(batches), [(4, 3), (9, 3)]);
+
+        let partitions = [0, 19].map(|code| PartitionProduceResponse::default().with_error_code(code));
+        let topic = TopicProduceResponse::default().with_partition_responses(partitions.into());
+        let mut frame = BytesMut::zeroed(8);
+        ProduceResponse::default().with_responses(vec![topic]).encode(&mut frame, SPANNING_VERSION).unwrap();
+        assert_eq!(first_error_code(0, &frame, 2).unwrap(), 19);
     }
 
     #[test]

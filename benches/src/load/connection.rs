@@ -4,10 +4,12 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::io::{ReadState, RequestBuffer, ResponseBuffer};
 use super::recorder::IntervalRecorder;
+use super::steering::SteeredPartition;
 use super::{BatchArrival, LoadWire, LoadWireError, ReplyStatus, RequestTicket};
 use crate::socket::BrokerSocket;
 
@@ -48,6 +50,9 @@ pub struct LoadConnection<W> {
     arrivals: Vec<BatchArrival>,
     /// Whether the present socket is in the worker's epoll set.
     pub is_registered: bool,
+    pub steered: Option<SteeredPartition>,
+    /// Whether the connection waits for its partition's consumer. No event on the socket ends that wait.
+    pub is_held: bool,
 }
 
 impl<W: LoadWire> LoadConnection<W> {
@@ -74,6 +79,8 @@ impl<W: LoadWire> LoadConnection<W> {
             next_serial: 0,
             arrivals: Vec::new(),
             is_registered: false,
+            steered: None,
+            is_held: false,
         }
     }
 
@@ -97,13 +104,17 @@ impl<W: LoadWire> LoadConnection<W> {
         self.pending.is_empty() && self.retries.is_empty()
     }
 
+    pub fn is_exhausted(&self) -> bool {
+        self.wire.is_exhausted() || self.steered.as_ref().is_some_and(|it| it.run.is_cut_short.load(Relaxed))
+    }
+
     pub fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
     /// Returns the time at which the worker must handle this connection again, even without an event on its socket.
     pub fn wake_ns(&self) -> Option<u64> {
-        (self.stream.is_none() || !self.retries.is_empty()).then_some(self.resume_ns)
+        (self.stream.is_none() || !self.retries.is_empty() || self.is_held).then_some(self.resume_ns)
     }
 
     /// Sends as many requests as the schedule and the in-flight limit allow.
@@ -116,12 +127,16 @@ impl<W: LoadWire> LoadConnection<W> {
         supply: &mut impl RequestSupply,
         recorder: &mut IntervalRecorder,
     ) -> bool {
+        if self.is_held {
+            self.free_since_ns = now_ns;
+        }
+        self.is_held = self.steered.as_ref().is_some_and(SteeredPartition::must_wait);
         loop {
             let Some(stream) = self.stream.as_mut() else { return false };
             while self.pending.len() < self.in_flight_max && self.outbox.accepts() && now_ns >= self.resume_ns
             {
                 let Some(mut ticket) = self.retries.pop_front().or_else(|| {
-                    if self.wire.is_exhausted() {
+                    if self.is_held || self.wire.is_exhausted() {
                         return None;
                     }
                     let due_ns = supply.next_due(self.index, now_ns)?;
@@ -192,6 +207,9 @@ impl<W: LoadWire> LoadConnection<W> {
             self.inbox.consume(reply.consumed);
             let ticket = self.pending.pop_front().expect("its front was just looked at");
             self.free_since_ns = now_ns;
+            if let Some(steered) = &self.steered {
+                steered.on_records(reply.records);
+            }
             match reply.answer {
                 ReplyStatus::Done => recorder.on_done(&ticket, now_ns, reply.records, reply.bytes),
                 ReplyStatus::Retry { code, moved: to_another } => {

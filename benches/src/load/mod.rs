@@ -6,6 +6,7 @@ pub mod connection;
 pub mod io;
 pub mod recorder;
 pub mod schedule;
+pub mod steering;
 pub mod worker;
 
 use std::io::Error as IoError;

@@ -23,13 +23,13 @@ const STALL_NS: u64 = SECOND / 100;
 /// Groups slow requests into stalls. One pause delays every request that is due meanwhile, so slow requests whose
 /// waits overlap are one stall.
 #[derive(Debug, Default)]
-struct StallDetector {
+pub struct StallDetector {
     stalled_until_ns: u64,
 }
 
 impl StallDetector {
     /// Returns whether this request begins a stall. Requests must come in the order of their answers.
-    fn begins_stall(&mut self, due_ns: u64, answered_ns: u64) -> bool {
+    pub fn begins_stall(&mut self, due_ns: u64, answered_ns: u64) -> bool {
         if answered_ns.saturating_sub(due_ns) <= STALL_NS {
             return false;
         }

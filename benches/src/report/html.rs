@@ -6,12 +6,12 @@ use std::fmt::Write;
 use super::plot::{AxisScale, AxisTick, Chart, ChartSeries, escape, micros, nice_step, si};
 use super::summary::groups::GroupsReport;
 use super::summary::{LatencyReport, RunMode, RunSummary, warnings};
-use crate::units::{byte_rate, civil, grouped, size};
+use crate::units::{byte_rate, civil, counted, grouped, size};
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
 /// Number of colors in the palette. With more runs, colors repeat.
-const COLORS: usize = 6;
+pub const COLORS: usize = 6;
 
 /// Renders the page. The results of a single run are shown as tiles, those of several runs as a table. The charts
 /// are the same in both cases.
@@ -48,8 +48,8 @@ pub fn document(title: &str, body: &str, charts: &[Chart]) -> String {
     )
 }
 
-fn started(run: &RunSummary) -> String {
-    let (year, month, day, hour, minute, second) = civil(run.config.started_unix_ms / 1000);
+pub fn date(unix_ms: u64) -> String {
+    let (year, month, day, hour, minute, second) = civil(unix_ms / 1000);
     format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 
@@ -61,17 +61,17 @@ fn single_head(body: &mut String, run: &RunSummary, title: &str) {
         escape(&run.tool),
         escape(title),
         escape(&subtitle),
-        started(run),
+        date(run.config.started_unix_ms),
         escape(&run.host.cpu),
         run.host.cores,
         escape(&run.host.kernel)
     );
-    banner(body, run);
+    banner(body, &cautions(run));
     let through = &run.throughput;
     let more = match run.config.mode {
         RunMode::Produce => format!("{} requests/s", grouped(through.requests_per_s)),
         RunMode::Consume | RunMode::EndToEnd => format!("{} fetches/s", grouped(through.requests_per_s)),
-        RunMode::Groups => String::new(),
+        RunMode::Groups | RunMode::Embedded => String::new(),
     };
     body.push_str("<div class=\"tiles\">\n");
     let unit = format!("{}/s", run.config.unit());
@@ -100,7 +100,7 @@ fn single_head(body: &mut String, run: &RunSummary, title: &str) {
     body.push_str("</div>\n");
 }
 
-fn tile(body: &mut String, name: &str, value: &str, unit: &str, more: &str) {
+pub fn tile(body: &mut String, name: &str, value: &str, unit: &str, more: &str) {
     let _ = writeln!(
         body,
         "<div class=\"tile\"><div class=\"name\">{}</div><div class=\"value\">{} <small>{}</small></div>{}</div>",
@@ -111,7 +111,7 @@ fn tile(body: &mut String, name: &str, value: &str, unit: &str, more: &str) {
     );
 }
 
-fn banner(body: &mut String, run: &RunSummary) {
+fn cautions(run: &RunSummary) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(failure) = &run.failure {
         lines.push(format!("The run stopped early: {failure}"));
@@ -127,6 +127,10 @@ fn banner(body: &mut String, run: &RunSummary) {
         ));
     }
     lines.extend(warnings::of(run).into_iter().map(|warning| warning.text));
+    lines
+}
+
+pub fn banner(body: &mut String, lines: &[String]) {
     if !lines.is_empty() {
         let text: String = lines.iter().map(|line| format!("<div>{}</div>", escape(line))).collect();
         let _ = writeln!(body, "<section class=\"banner\">{text}</section>");
@@ -141,6 +145,10 @@ fn compare_head(body: &mut String, runs: &[&RunSummary], title: &str) {
         escape(tool),
         escape(title)
     );
+    let of_runs = (1..).zip(runs).flat_map(|(number, run)| {
+        cautions(run).into_iter().map(move |line| format!("Run {number} ({}): {line}", run.label()))
+    });
+    banner(body, &Vec::from_iter(of_runs));
     body.push_str("<section><div class=\"scroll\"><table><tr><th>Run</th><th>Records/s</th><th>Bytes</th>");
     for name in ["p50", "p90", "p99", "p99.9", "p99.99", "max"] {
         let _ = write!(body, "<th>{name}</th>");
@@ -225,6 +233,7 @@ fn percentile_section(body: &mut String, charts: &mut Vec<Chart>, runs: &[&RunSu
             points: points.clone(),
             is_dashed: *is_dashed,
             is_area: false,
+            spread: Vec::new(),
         });
         let chart = Chart {
             id: format!("percentiles-{id}"),
@@ -247,14 +256,14 @@ fn percentile_section(body: &mut String, charts: &mut Vec<Chart>, runs: &[&RunSu
 
 fn headline_name(run: &RunSummary) -> &'static str {
     match run.config.mode {
-        RunMode::Produce => "acknowledgement",
+        RunMode::Produce | RunMode::Embedded => "acknowledgement",
         RunMode::Consume => "fetch",
         RunMode::EndToEnd => "end to end",
         RunMode::Groups => "answer",
     }
 }
 
-fn legend<'a>(body: &mut String, entries: impl Iterator<Item = (&'a str, &'a str, bool)>) {
+pub fn legend<'a>(body: &mut String, entries: impl Iterator<Item = (&'a str, &'a str, bool)>) {
     body.push_str("<div class=\"legend\">");
     for (name, class, is_dashed) in entries {
         let dashed = if is_dashed { " dashed" } else { "" };
@@ -281,6 +290,7 @@ fn over_time_sections(body: &mut String, charts: &mut Vec<Chart>, runs: &[&RunSu
             points: run.seconds.iter().enumerate().map(|(i, second)| (second.at_s, of(i))).collect(),
             is_dashed,
             is_area,
+            spread: Vec::new(),
         };
         let of_run = |what: &str| if is_single { what.to_owned() } else { format!("{} {what}", run.label()) };
         let rate = |i: usize| run.seconds[i].records_per_s;
@@ -355,7 +365,7 @@ fn detail_section(body: &mut String, run: &RunSummary, is_named: bool) {
         body,
         "<section><h2>{}</h2><p class=\"sub\">{}</p><dl class=\"facts\">",
         escape(&heading),
-        escape(&config.title())
+        escape(&run.topic.iter().fold(config.title(), |title, topic| format!("{title}; {}", topic.line())))
     );
     let mut fact = |name: &str, value: String| {
         if !value.is_empty() {
@@ -373,12 +383,10 @@ fn detail_section(body: &mut String, run: &RunSummary, is_named: bool) {
             .collect::<Vec<_>>()
             .join(", "),
     );
-    let threads = if config.threads == 1 {
-        "1 client thread".to_owned()
-    } else {
-        format!("{} client threads", config.threads)
-    };
-    fact("connections", format!("{}, {threads}", config.connections));
+    if config.mode != RunMode::Embedded {
+        fact("connections", format!("{}, {}", config.connections, counted(config.threads, "client thread")));
+        fact("API version", config.api_version.to_string());
+    }
     fact("samples", grouped(run.latency.count as f64));
     for (name, value) in run.groups.iter().flat_map(GroupsReport::facts) {
         fact(name, value);
@@ -398,7 +406,6 @@ fn detail_section(body: &mut String, run: &RunSummary, is_named: bool) {
         fact("fetch size", size(config.fetch_bytes as u64));
     }
     fact("window", format!("{:.2} s after {} s of warm-up", run.throughput.window_s, config.warmup_s));
-    fact("API version", config.api_version.to_string());
     fact("mean", micros(run.latency.mean_us));
     fact("min", micros(run.latency.min_us));
     if let Some(acks) = &run.ack_latency {
@@ -520,6 +527,13 @@ pub(super) mod tests {
             }
             assert!(page.contains("<svg") && page.contains("percentiles-log") && !page.contains("NaN"));
         }
+    }
+
+    #[test]
+    fn a_comparison_has_the_warnings_of_each_run() {
+        let mut late = summary("late");
+        late.throughput.records /= 2;
+        assert!(page(&[&summary("sound"), &late]).contains("Run 2 (late): The rate was not held"));
     }
 
     #[test]

@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
+use serde::Serialize;
 
 use crate::cli::OutputArgs;
 use crate::load::recorder::RunPhase;
 use crate::results::SecondStats;
 use crate::units::{byte_rate, civil, grouped, nanos};
 use hlog::HistogramLog;
-use summary::{RunConfig, RunSummary};
+use summary::RunConfig;
 
 /// Prints a note to standard error, so that the note does not mix with the results.
 pub fn note(text: &str) {
@@ -74,24 +75,39 @@ pub fn progress_line(second: &SecondStats) {
     eprintln!("{line}");
 }
 
+pub fn create_folder(folder: &Path) -> Result<()> {
+    fs::create_dir_all(folder).with_context(|| format!("the folder {} for results", folder.display()))
+}
+
+/// Prints a result as text, and with `--json` also as JSON.
+pub fn print(output: &OutputArgs, text: &str, summary: &impl Serialize) -> Result<()> {
+    if output.json {
+        eprintln!("{text}");
+        println!("{}", serde_json::to_string_pretty(summary)?);
+    } else {
+        println!("{text}");
+    }
+    Ok(())
+}
+
 /// Writes a run's result files: `latency.hlog`, `summary.json` and `report.html`. With `--no-files`, nothing is
 /// written.
 pub struct ReportFiles {
     folder: Option<PathBuf>,
     starts_in: Duration,
     title: String,
+    pub shows_progress: bool,
 }
 
 impl ReportFiles {
     /// Returns the folder for the files of a run, or `None` with `--no-files`.
-    pub fn folder_of(output: &OutputArgs, config: &RunConfig) -> Option<PathBuf> {
+    pub fn folder_of(output: &OutputArgs, command: &str, started_unix_ms: u64) -> Option<PathBuf> {
         if output.no_files {
             return None;
         }
         output.out.clone().or_else(|| {
-            let (year, month, day, hour, minute, second) = civil(config.started_unix_ms / 1000);
-            let name =
-                format!("{year}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{}", config.mode.name());
+            let (year, month, day, hour, minute, second) = civil(started_unix_ms / 1000);
+            let name = format!("{year}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{command}");
             Some(Path::new("bench-results").join(name))
         })
     }
@@ -99,12 +115,16 @@ impl ReportFiles {
     /// Creates the folder for the results. Call this before the benchmark, so that a bad path does not waste a whole
     /// run.
     pub fn open(output: &OutputArgs, config: &RunConfig) -> Result<ReportFiles> {
-        let folder = ReportFiles::folder_of(output, config);
+        let folder = ReportFiles::folder_of(output, config.mode.name(), config.started_unix_ms);
         if let Some(folder) = &folder {
-            fs::create_dir_all(folder)
-                .with_context(|| format!("the folder {} for results", folder.display()))?;
+            create_folder(folder)?;
         }
-        Ok(ReportFiles { folder, starts_in: Duration::from_secs_f64(config.warmup_s), title: config.title() })
+        Ok(ReportFiles {
+            folder,
+            starts_in: Duration::from_secs_f64(config.warmup_s),
+            title: config.title(),
+            shows_progress: true,
+        })
     }
 
     /// Opens the histogram log, which is written while the run goes on.
@@ -121,12 +141,12 @@ impl ReportFiles {
     }
 
     /// Writes `summary.json` and `report.html` into the folder.
-    pub fn finish(folder: &Path, summary: &RunSummary) -> Result<()> {
+    pub fn finish(folder: &Path, summary: &impl Serialize, page: String) -> Result<()> {
         let write = |name: &str, text: String| {
             let path = folder.join(name);
             fs::write(&path, text).with_context(|| path.display().to_string())
         };
         write("summary.json", serde_json::to_string_pretty(summary)? + "\n")?;
-        write("report.html", html::page(&[summary]))
+        write("report.html", page)
     }
 }

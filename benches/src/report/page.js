@@ -13,6 +13,7 @@
   var write = { us: micros, count: count, bytes: bytes };
   function place(kind, x) {
     if (kind === "shards") return Math.round(Math.pow(2, x)) + " shards";
+    if (kind === "rate") return count(x) + " records/s";
     if (kind === "seconds") return "second " + Math.round(x * 10) / 10;
     var p = 100 - 100 / Math.pow(10, x);
     var digits = Math.max(0, Math.min(6, Math.ceil(x) - 1));

@@ -18,6 +18,8 @@ pub struct ChartSeries {
     pub is_dashed: bool,
     /// Whether the area under the line is filled.
     pub is_area: bool,
+    /// Bars `(x, lowest y, highest y)`, for points that were measured several times.
+    pub spread: Vec<(f64, f64, f64)>,
 }
 
 /// A labelled place on an axis.
@@ -44,7 +46,7 @@ pub struct Chart {
     pub y_scale: AxisScale,
     /// How the page's script formats y values: `us`, `count` or `bytes`.
     pub y_unit: &'static str,
-    /// How the page's script formats x values: `quantile`, `seconds`, or `shards` (their logarithm).
+    /// How the page's script formats x values: `quantile`, `seconds`, `rate`, or `shards` (their logarithm).
     pub x_unit: &'static str,
     pub series: Vec<ChartSeries>,
 }
@@ -119,8 +121,12 @@ impl Chart {
         }
         let dash = if series.is_dashed { " dashed" } else { "" };
         let _ = write!(out, r#"<path class="line {}{dash}" d="{path}"/>"#, series.class);
-        if series.points.len() == 1 {
-            let (cx, cy) = (self.x_at(first.0), self.y_at(y, first.1));
+        for (x, low, high) in &series.spread {
+            let (x, low, high) = (self.x_at(*x), self.y_at(y, *low), self.y_at(y, *high));
+            let _ = write!(out, r#"<path class="spread {}" d="M{x:.1} {low:.1}V{high:.1}"/>"#, series.class);
+        }
+        for point in series.points.iter().filter(|_| series.points.len() == 1 || !series.spread.is_empty()) {
+            let (cx, cy) = (self.x_at(point.0), self.y_at(y, point.1));
             let _ = write!(out, r#"<circle class="dot {}" cx="{cx:.1}" cy="{cy:.1}" r="4"/>"#, series.class);
         }
     }
@@ -165,8 +171,15 @@ impl Chart {
     }
 
     fn y_axis(&self) -> YAxis {
-        let values =
-            || self.series.iter().flat_map(|series| &series.points).map(|(_, y)| *y).filter(|y| *y > 0.0);
+        let bars = || self.series.iter().flat_map(|series| &series.spread).flat_map(|bar| [bar.1, bar.2]);
+        let values = || {
+            self.series
+                .iter()
+                .flat_map(|series| &series.points)
+                .map(|(_, y)| *y)
+                .chain(bars())
+                .filter(|y| *y > 0.0)
+        };
         let max = values().fold(0.0, f64::max).max(1e-3);
         let min = values().fold(f64::INFINITY, f64::min).min(max);
         match self.y_scale {
@@ -283,6 +296,7 @@ mod tests {
                 points,
                 is_dashed: false,
                 is_area: true,
+                spread: Vec::new(),
             }],
         }
     }

@@ -1,5 +1,6 @@
 //! The `scale` command starts a node with 1, 2, 4 ... shards, saturates it from the other cores, and names the limit.
 
+mod crossing;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,13 +12,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use clap::Parser as _;
 use highwater::config::{CoreId, CorePlan, HostCpus};
 use highwater::{Config, Cores, Engine};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::Serialize;
 
-use crate::cli::{BenchCli, BenchCommand, ScaleArgs};
+use self::crossing::CrossingLoads;
+use crate::cli::{BenchCommand, ScaleArgs};
 use crate::floor::{self, PeerProcess};
 use crate::report::summary::RunMode;
 use crate::run;
@@ -44,6 +45,8 @@ struct ScaleStep {
     disk: f64,
     network: f64,
     limit: &'static str,
+    #[serde(flatten)]
+    crossing: CrossingLoads,
 }
 
 impl ScaleStep {
@@ -98,14 +101,14 @@ fn measure_one(
     let mut arguments = vec!["node".to_owned(), data.display().to_string(), shards.to_string()];
     arguments.extend(pinned.iter().map(CoreId::to_string));
     let node = PeerProcess::start(&arguments)?;
-    // The client's threads inherit this. They share a core with the control thread, which is idle.
+    // The client's threads inherit this. They share a core with the control thread, which only commits and transactions keep busy.
     let mut others = CpuSet::new();
     host.allowed.iter().filter(|core| !pinned.contains(core)).for_each(|core| others.set(core.0.into()));
     sched_setaffinity(None, &others)?;
     let (conns, threads) = (shards * PER_SHARD, others.count().min(shards * PER_SHARD));
     let durability = if args.fsync { "fsync" } else { "replicated" };
     let line = format!(
-        "bench produce -b {} -p {conns} -c {conns} --threads {threads} --in-flight 16 --batch {} -s {} -d {}ms \
+        "produce -b {} -p {conns} -c {conns} --threads {threads} --in-flight 16 --batch {} -s {} -d {}ms \
              --warmup 0s --no-files --topic-config highwater.durability={durability} \
              --topic-config retention.bytes={} --topic-config segment.bytes={}",
         node.address,
@@ -115,9 +118,7 @@ fn measure_one(
         128 << 20,
         64 << 20,
     );
-    let BenchCommand::Produce(load) = BenchCli::try_parse_from(line.split(' '))?.command else {
-        unreachable!("it says so")
-    };
+    let BenchCommand::Produce(load) = BenchCommand::of_line(&line)? else { unreachable!("it says so") };
     let before = ScaleCounters::take(node.pid(), data)?;
     let summary = run::produce(&load, RunMode::Produce)?;
     ensure!(summary.is_clean(), "the run was not clean:\n{}", summary.text());
@@ -137,6 +138,7 @@ fn measure_one(
         client: summary.cpu.map_or(0.0, |cpu| cpu.client_cores) / f64::from(threads),
         disk: (after.disk_seconds - before.disk_seconds) / (after.at - before.at).as_secs_f64(),
         network: summary.throughput.bytes_per_s / (stream * f64::from(threads.min(shards))),
+        crossing: CrossingLoads::measure(&load, &node, data)?,
         ..ScaleStep::default()
     })
 }
@@ -189,6 +191,7 @@ pub fn serve(data: &Path, shards: u32, cores: &[u16]) -> Result<()> {
     config.admin.addr = Some(TcpListener::bind("127.0.0.1:0")?.local_addr()?);
     // A shard that looks for work would seem busy.
     config.cores.spin = Some(Duration::ZERO);
+    config.cluster.groups.first_rebalance_delay = Duration::ZERO;
     match cores {
         [] => (config.cores.shard_count, config.cores.pin) = (Some(shards), Some(false)),
         _ => config.cores.shards = Some(cores.iter().copied().map(CoreId).collect()),

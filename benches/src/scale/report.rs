@@ -1,6 +1,7 @@
 //! Shows the steps of `scale` as a table and as a page with plots.
 
 use super::ScaleStep;
+use super::crossing::CrossingLoads;
 use crate::report::html::document;
 use crate::report::plot::{AxisScale, AxisTick, Chart, ChartSeries, escape, micros};
 use crate::units::grouped;
@@ -8,12 +9,15 @@ use crate::units::grouped;
 /// A plot's title, the unit of its values, and its value of a step.
 type Plot = (&'static str, &'static str, fn(&ScaleStep) -> f64);
 
-const PLOTS: [Plot; 3] = [
+const PLOTS: [Plot; 6] = [
     ("Records per second", "count", |step| step.records_per_s),
     ("p99 at that rate", "us", |step| step.p99_us),
     ("Efficiency: the rate of a shard, in percent of the first step", "count", |step| {
         step.efficiency * 100.0
     }),
+    ("Records per second, in requests that span shards", "count", |step| step.crossing.spanning.per_s),
+    ("Offset commits per second", "count", |step| step.crossing.commits.per_s),
+    ("Transactions per second", "count", |step| step.crossing.transactions.per_s),
 ];
 
 pub(super) fn text(steps: &[ScaleStep]) -> String {
@@ -32,6 +36,22 @@ pub(super) fn text(steps: &[ScaleStep]) -> String {
             step.messages_per_record,
             step.limit
         );
+    }
+    text += "\nshards  across cores                  per second       p99  for one: CPU  messages\n";
+    for ScaleStep { shards, crossing: CrossingLoads { spanning, commits, transactions }, .. } in steps {
+        for (name, load) in [
+            ("records in spanning requests", spanning),
+            ("offset commits", commits),
+            ("transactions", transactions),
+        ] {
+            text += &format!(
+                "{shards:>6}  {name:<28} {:>11} {:>9} {:>10.2} µs {:>9.4}\n",
+                grouped(load.per_s),
+                micros(load.p99_us),
+                load.cpu_us_each,
+                load.messages_each
+            );
+        }
     }
     if steps.iter().any(|step| !step.is_pinned) {
         text += "* unpinned, for lack of cores: only the cost of a record says anything\n";
@@ -59,6 +79,7 @@ pub(super) fn page(steps: &[ScaleStep]) -> String {
             points: steps.iter().map(|step| (x(step), y(step))).collect(),
             is_dashed: false,
             is_area: false,
+            spread: Vec::new(),
         }],
     };
     let charts: Vec<Chart> = PLOTS.into_iter().enumerate().map(chart).collect();

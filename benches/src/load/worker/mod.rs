@@ -136,7 +136,7 @@ impl<W: LoadWire> LoadWorker<W> {
             return line.is_reached(now_ns);
         }
         let has_enough = self.plan.records_max.is_some_and(|max| self.recorder.records_done >= max);
-        if has_enough || self.conns.iter().all(|conn| conn.wire.is_exhausted()) {
+        if has_enough || self.conns.iter().all(LoadConnection::is_exhausted) {
             self.source.stop();
         }
         let is_over = self.source.is_over() || now_ns >= self.plan.window.end_ns;
@@ -250,6 +250,11 @@ impl<W: LoadWire> LoadWorker<W> {
                 self.register(&poller).map_err(stopped)?;
                 is_hot = false;
                 for conn in 0..self.conns.len() {
+                    is_hot |= self.send(conn, now);
+                }
+            }
+            for conn in 0..self.conns.len() {
+                if self.conns[conn].is_held {
                     is_hot |= self.send(conn, now);
                 }
             }

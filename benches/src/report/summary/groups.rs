@@ -1,13 +1,11 @@
 //! What a run with consumer groups reports besides its load: its members, how often they had to join again, and how
 //! long they were without a coordinator.
 
-use std::time::SystemTime;
-
 use serde::{Deserialize, Serialize};
 
 use super::{RunConfig, RunMode};
 use crate::cli::GroupsArgs;
-use crate::units::{grouped, nanos};
+use crate::units::{grouped, nanos, unix_ms};
 
 /// The parameters of a consumer group benchmark.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -51,11 +49,10 @@ impl RunConfig {
         partitions: usize,
         connections: usize,
     ) -> RunConfig {
-        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         RunConfig {
             mode: RunMode::Groups,
             label: args.output.label.clone(),
-            started_unix_ms: since_epoch.as_millis() as u64,
+            started_unix_ms: unix_ms(),
             brokers: args.brokers.clone(),
             topic: args.topic.clone(),
             topic_config: Vec::new(),

@@ -3,8 +3,6 @@
 pub mod groups;
 pub mod warnings;
 
-use std::time::SystemTime;
-
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +13,11 @@ use crate::cpu::BenchHost;
 use crate::kafka::error_name;
 use crate::load::SECOND;
 use crate::load::recorder::TroubleCounts;
+use crate::readback::TopicFacts;
 use crate::results::RunResults;
-use crate::units::{byte_rate, grouped, nanos, size};
+use crate::units::{byte_rate, counted, grouped, nanos, size, unix_ms};
+
+pub const TOOL: &str = concat!("highwater-bench ", env!("CARGO_PKG_VERSION"));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -25,6 +26,7 @@ pub enum RunMode {
     Consume,
     EndToEnd,
     Groups,
+    Embedded,
 }
 
 impl RunMode {
@@ -34,6 +36,7 @@ impl RunMode {
             RunMode::Consume => "consume",
             RunMode::EndToEnd => "end-to-end",
             RunMode::Groups => "groups",
+            RunMode::Embedded => "embedded",
         }
     }
 }
@@ -71,11 +74,10 @@ pub struct RunConfig {
 
 impl RunConfig {
     fn common(mode: RunMode, target: &TargetArgs, run: &RunArgs, label: Option<String>) -> RunConfig {
-        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         RunConfig {
             mode,
             label,
-            started_unix_ms: since_epoch.as_millis() as u64,
+            started_unix_ms: unix_ms(),
             brokers: target.brokers.clone(),
             topic: target.topic.clone(),
             topic_config: target.topic_config.clone(),
@@ -128,14 +130,8 @@ impl RunConfig {
 
     /// Describes the run in one line.
     pub fn title(&self) -> String {
-        let connections = match self.connections {
-            1 => "1 connection".to_owned(),
-            n => format!("{n} connections"),
-        };
-        let partitions = match self.partitions {
-            1 => "1 partition".to_owned(),
-            n => format!("{n} partitions"),
-        };
+        let (connections, partitions) =
+            (counted(self.connections, "connection"), counted(self.partitions, "partition"));
         if let Some(groups) = &self.groups {
             return groups.title(self.rate);
         }
@@ -149,6 +145,15 @@ impl RunConfig {
             Some(rate) => format!("open loop at {} records/s", grouped(rate)),
             None => "closed loop".to_owned(),
         };
+        if self.mode == RunMode::Embedded {
+            let window = if self.rate.is_some() {
+                String::new()
+            } else {
+                format!(" with {} in flight", self.in_flight)
+            };
+            let (threads, record) = (counted(self.threads, "thread"), size(self.record_bytes as u64));
+            return format!("embedded: {pace}, {threads}{window}, {partitions}, records of {record}");
+        }
         format!(
             "{}: {pace}, {connections} with {} in flight, {partitions}, acks={}{}, batches of {} x {}",
             self.mode.name(),
@@ -171,6 +176,7 @@ impl RunConfig {
             return groups.latency_meaning(self.rate);
         }
         match (self.mode, self.rate.is_some(), self.acks.as_str()) {
+            (RunMode::Embedded, ..) => "from when a record was due to its acknowledgement, or to its reader",
             (RunMode::Consume, ..) => "from fetch to its answer, fetches that brought records",
             (RunMode::EndToEnd, true, _) => {
                 "from the record's intended send time to its arrival at the consumer"
@@ -268,6 +274,9 @@ pub struct TroubleReport {
     pub foreign_records: u64,
     /// Records of an end-to-end run that were acknowledged but did not reach the consumer.
     pub missing_records: u64,
+    /// Nodes that were down, or had a replica of the topic out of sync.
+    #[serde(default)]
+    pub degraded_nodes: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -313,6 +322,8 @@ pub struct RunSummary {
     pub tool: String,
     pub host: BenchHost,
     pub config: RunConfig,
+    #[serde(default)]
+    pub topic: Option<TopicFacts>,
     pub throughput: Throughput,
     pub latency: LatencyReport,
     /// The latency from a produce request's scheduled send time to its acknowledgement. Set only in end-to-end runs.
@@ -378,8 +389,9 @@ impl RunSummary {
             .collect();
         let is_open = config.rate.is_some();
         let run = RunSummary {
-            tool: format!("highwater-bench {}", env!("CARGO_PKG_VERSION")),
+            tool: TOOL.to_owned(),
             host: BenchHost::here(),
+            topic: None,
             throughput,
             latency: LatencyReport::of(outcome.latencies()),
             ack_latency: outcome.arrivals.is_some().then(|| LatencyReport::of(&outcome.answers.latencies)),
@@ -398,6 +410,16 @@ impl RunSummary {
             config,
         };
         RunSummary { warnings: warnings::of(&run), ..run }
+    }
+
+    /// Replaces what the flags have asked for with what the cluster has told.
+    pub fn on_topic(mut self, facts: TopicFacts) -> RunSummary {
+        let real = |(key, _): &(String, String)| Some((key.clone(), facts.settings.get(key)?.clone()));
+        self.config.topic_config = self.config.topic_config.iter().filter_map(real).collect();
+        self.config.partitions -= facts.idle_partitions.len();
+        self.troubles.degraded_nodes = facts.nodes_down.union(&facts.nodes_out_of_sync).count() as u64;
+        self.topic = Some(facts);
+        RunSummary { warnings: warnings::of(&self), ..self }
     }
 
     pub fn label(&self) -> String {
@@ -421,13 +443,14 @@ impl RunSummary {
         if let Some(label) = &self.config.label {
             lines[1] = format!("{label}: {}", lines[1]);
         }
+        lines.extend(self.topic.iter().map(|topic| format!("topic       {}", topic.line())));
         let through = &self.throughput;
         let requests = match self.config.mode {
             RunMode::Produce => format!("   {} requests/s", grouped(through.requests_per_s)),
             RunMode::Consume | RunMode::EndToEnd => {
                 format!("   {} fetches/s", grouped(through.requests_per_s))
             }
-            RunMode::Groups => String::new(),
+            RunMode::Groups | RunMode::Embedded => String::new(),
         };
         lines.push(format!(
             "throughput  {} {}/s   {}{requests}   over {}",
@@ -514,6 +537,7 @@ fn trouble_report(troubles: &TroubleCounts, missing: Option<u64>) -> TroubleRepo
         connections_lost: troubles.connections_lost,
         foreign_records: troubles.foreign,
         missing_records: missing.unwrap_or(0),
+        degraded_nodes: 0,
     }
 }
 
@@ -531,6 +555,7 @@ impl TroubleReport {
             (self.connections_lost, "connections lost"),
             (self.foreign_records, "records of others on the topic"),
             (self.missing_records, "records acknowledged but not received"),
+            (self.degraded_nodes, "of the nodes down or out of sync"),
         ] {
             if count > 0 {
                 parts.push(format!("{} {what}", grouped(count as f64)));

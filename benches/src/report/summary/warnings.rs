@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::RunSummary;
-use crate::units::{grouped, nanos};
+use crate::readback::TopicFacts;
+use crate::units::{counted, grouped, named, nanos};
 
 /// An open loop has held its rate if it reached this part of it.
 const HELD: f64 = 0.98;
@@ -21,6 +22,14 @@ pub enum WarningKind {
     RateNotHeld,
     ClientLimited,
     TooShort,
+    Degraded,
+    LeadersMoved,
+    NotApplied,
+    PartitionsIdle,
+    NoMetrics,
+    DiskRoom,
+    Errors,
+    Unsteady,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -35,7 +44,45 @@ pub fn of(run: &RunSummary) -> Vec<RunWarning> {
         (WarningKind::ClientLimited, client_saturated(run).or_else(|| client_late(run))),
         (WarningKind::TooShort, too_short(run)),
     ];
+    run.topic.iter().flat_map(of_topic).chain(those_with_text(all)).collect()
+}
+
+pub fn those_with_text(all: impl IntoIterator<Item = (WarningKind, Option<String>)>) -> Vec<RunWarning> {
     all.into_iter().filter_map(|(kind, text)| Some(RunWarning { kind, text: text? })).collect()
+}
+
+pub fn of_topic(topic: &TopicFacts) -> Vec<RunWarning> {
+    let down = (!topic.nodes_down.is_empty()).then(|| {
+        format!(
+            "The cluster ran without {}. The figures are not those of the whole cluster, and can be better",
+            named("node", &topic.nodes_down)
+        )
+    });
+    let lagging = &topic.nodes_out_of_sync - &topic.nodes_down;
+    let lagging = (!lagging.is_empty()).then(|| {
+        format!(
+            "Replicas on {} were out of sync, so acknowledgements did not wait for them",
+            named("node", &lagging)
+        )
+    });
+    let moved = (topic.leader_changes > 0)
+        .then(|| format!("The latencies include {} of a leader", counted(topic.leader_changes, "change")));
+    let not_applied = (!topic.not_applied.is_empty()).then(|| {
+        format!("The topic existed, so {} had no effect. Name a new --topic", topic.not_applied.join(" and "))
+    });
+    let idle = (!topic.idle_partitions.is_empty()).then(|| {
+        format!(
+            "{} had no load. A connection reaches one leader, so use at least as many --connections as there are leaders",
+            counted(topic.idle_partitions.len(), "partition")
+        )
+    });
+    those_with_text([
+        (WarningKind::Degraded, down),
+        (WarningKind::Degraded, lagging),
+        (WarningKind::LeadersMoved, moved),
+        (WarningKind::NotApplied, not_applied),
+        (WarningKind::PartitionsIdle, idle),
+    ])
 }
 
 fn rate_not_held(run: &RunSummary) -> Option<String> {

@@ -1,0 +1,170 @@
+#!/usr/bin/env python3
+"""Gives three nodes one weakness at a time, which `highwater-bench cluster` must name. Without root, it says so and passes:
+tests/live/clients/bench/limits.py BINARY [CASE...] [--bench PROGRAM] [--seconds 30] [--out FOLDER]
+"""
+
+import argparse
+import contextlib
+import importlib
+import json
+import pathlib
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+
+from harness.network import Network
+from harness.nodes import Node, Nodes, wait_for
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[4] / "benches"))
+capped_volume = importlib.import_module("capped_volume")
+
+WEAK, ROOM_BYTES = 3, 1 << 30
+
+
+class Trial:
+    def __init__(self, name, options, network, stack):
+        self.options, self.network, self.stack = options, network, stack
+        self.home = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(dir=options.binary.parent)))
+        self.out = (options.out or self.home) / name
+
+    def start(self, weak_home=None):
+        self.nodes = nodes = self.stack.enter_context(Nodes(self.home, 3, network=self.network))
+        for n in (1, 2, 3):
+            home = weak_home if weak_home and n == WEAK else self.home
+            nodes[n] = Node(self.options.binary, home, n, nodes.peers, ["cores.shard_count=1"], nodes.host(n), self.network.launcher(n))
+        nodes.wait_until_ready()
+        self.target = ["-b", f"{nodes[1].host}:{nodes[1].client}"]
+        self.produce("--topic=kept", "--partitions=6", "--replication=3")
+
+    def produce(self, *flags):
+        words = [self.options.bench, "produce", *self.target, "--records=60", "--warmup=0s", "--json", "--no-files", *flags]
+        return json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
+
+    def launch(self):
+        admins = ",".join(f"{node.host}:{node.admin}" for node in self.nodes.values())
+        words = [self.options.bench, "cluster", *self.target, f"--admin={admins}", f"--duration={self.options.seconds}", "--rounds=1"]
+        words += [f"--disk-bytes={ROOM_BYTES}", "--disk-percent=100", f"--out={self.out}"]
+        bench = self.stack.enter_context(subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
+        self.stack.callback(bench.kill)
+        return bench
+
+    def finish(self, bench, status=0):
+        self.printed = bench.stdout.read()
+        print(self.printed)
+        assert bench.wait() == status
+        wait_for("only the command's own topic to go", lambda: json.loads(self.nodes[1].get("/cluster"))["topics"] == 1)
+        return json.loads((self.out / "summary.json").read_text())
+
+    def expect(self, bench, kind, node):
+        summary = self.finish(bench)
+        assert (summary["limit"]["kind"], summary["limit"]["node"]) == (kind, node), summary["load"]
+        assert summary["limit"]["name"] in (self.out / "report.html").read_text()
+
+    def starve(self, process):
+        """Lets a process run for 5 ms in every 100, as a container's quota would."""
+        over = threading.Event()
+
+        def throttle():
+            while not over.wait(0.005):
+                process.send_signal(signal.SIGSTOP)
+                time.sleep(0.095)
+                process.send_signal(signal.SIGCONT)
+
+        self.stack.callback(over.set)
+        threading.Thread(target=throttle).start()
+
+
+def narrow_link(trial):
+    """The node's host has 20 Mbit/s each way, for clients and for other nodes together."""
+    trial.start()
+    for launcher, device in (([], f"node{WEAK}"), (trial.network.launcher(WEAK), "eth0")):
+        subprocess.run([*launcher, *f"tc qdisc add dev {device} root tbf rate 20mbit burst 32k latency 50ms".split()], check=True)
+        trial.stack.callback(subprocess.run, [*launcher, "tc", "qdisc", "del", "dev", device, "root"])
+    trial.expect(trial.launch(), "link", WEAK)
+
+
+def capped_disk(trial):
+    volume = trial.stack.enter_context(capped_volume.mounted(trial.home))
+    trial.start(volume.folder)
+    # An open file would keep the volume mounted.
+    trial.nodes[WEAK].log.close()
+    volume.written.per_second = 15e6
+    trial.expect(trial.launch(), "disk", WEAK)
+
+
+def starved_node(trial):
+    trial.start()
+    trial.starve(trial.nodes[WEAK].process)
+    trial.expect(trial.launch(), "starved-node", WEAK)
+
+
+def starved_client(trial):
+    trial.start()
+    bench = trial.launch()
+    trial.starve(bench)
+    trial.expect(bench, "generator", None)
+
+
+def stopped_node(trial):
+    trial.start()
+    trial.nodes[WEAK].stop()
+    summary = trial.finish(trial.launch())
+    assert f"without node {WEAK}" in trial.printed.splitlines()[0]
+    assert f"without node {WEAK}" in summary["warnings"][0]["text"]
+
+
+def interrupted(trial):
+    trial.start()
+    bench = trial.launch()
+    assert any("top rate" in line for line in bench.stdout)
+    bench.send_signal(signal.SIGINT)
+    assert trial.finish(bench, status=1)["failure"] == "interrupted"
+
+
+def idle_partitions(trial):
+    """One connection reaches only one of the three leaders."""
+    trial.start()
+    summary = trial.produce("--topic=kept", "--partitions=6")
+    assert summary["config"]["partitions"] == 2, summary["config"]
+    assert "partitions-idle" in [warning["kind"] for warning in summary["warnings"]]
+
+
+def missing_replica(trial):
+    trial.start()
+    trial.nodes[WEAK].stop()
+    summary = trial.produce("--topic=kept", "--connections=6")
+    assert summary["warnings"][0]["kind"] == "degraded", summary["warnings"]
+    assert (summary["topic"]["replicas"], summary["topic"]["in_sync_min"], summary["troubles"]["degraded_nodes"]) == (3, 2, 1)
+
+
+CASES = {case.__name__: case for case in (narrow_link, capped_disk, starved_node, starved_client, stopped_node, interrupted, idle_partitions, missing_replica)}
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary", type=pathlib.Path)
+    parser.add_argument("cases", nargs="*", help=", ".join(CASES))
+    parser.add_argument("--bench", type=pathlib.Path, help="by default beside the binary")
+    parser.add_argument("--seconds", type=float, default=30, help="how long the command runs in each case")
+    parser.add_argument("--out", type=pathlib.Path, help="keeps the reports here")
+    options = parser.parse_args()
+    options.binary = options.binary.absolute()
+    options.bench = options.bench or options.binary.with_name("highwater-bench")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        network = Network(3)
+    except (SystemExit, OSError) as why:
+        print(f"left out: weak hosts need network namespaces, and root to make them ({why})")
+        return
+    with contextlib.closing(network):
+        for name in options.cases or CASES:
+            with contextlib.ExitStack() as stack:
+                CASES[name](Trial(name, options, network, stack))
+            print(f"ok      {name}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
