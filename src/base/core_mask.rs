@@ -24,28 +24,18 @@ impl CoreMask {
         Self(sched_getaffinity(None).ok())
     }
 
-    /// Returns the mask of the threads that are not pinned, given the core of each shard.
-    pub fn for_helpers(shards: &[Option<CoreId>]) -> Self {
-        Self::of_main_thread().without(shards.iter().flatten())
-    }
-
-    /// Returns the mask of the thread that starts the shards. Unpinned shards inherit it, and pinned ones judge by it
-    /// where their file threads run and whether there is a spare core for spinning.
-    pub fn for_start(shards: &[Option<CoreId>]) -> Self {
-        Self::of_main_thread().with(shards.iter().flatten())
-    }
-
-    fn with<'a>(self, cores: impl IntoIterator<Item = &'a CoreId>) -> Self {
-        let Some(mut set) = self.0 else { return self };
+    /// Returns the mask with these cores. Without any, it moves no thread.
+    pub fn of<'a>(cores: impl IntoIterator<Item = &'a CoreId>) -> Self {
+        let mut set = CpuSet::new();
         cores.into_iter().filter_map(index_of).for_each(|core| set.set(core));
         Self(Some(set))
     }
 
-    /// Leaves out `cores`, unless no core would remain.
-    pub fn without<'a>(self, cores: impl IntoIterator<Item = &'a CoreId>) -> Self {
-        let Some(mut set) = self.0 else { return self };
-        cores.into_iter().filter_map(index_of).for_each(|core| set.unset(core));
-        if set.count() > 0 { Self(Some(set)) } else { self }
+    /// Returns the cores in ascending order.
+    pub fn cores(self) -> impl Iterator<Item = CoreId> {
+        (0..CpuSet::MAX_CPU as u16)
+            .filter(move |core| self.0.is_some_and(|set| set.is_set((*core).into())))
+            .map(CoreId)
     }
 
     /// Moves the calling thread. If the kernel refuses, the thread stays where it is, which is slower but works.
@@ -90,7 +80,7 @@ impl CoreMask {
 
 /// Whether the kernel lets a thread be pinned to `core`. That depends on the cgroup's cpuset, and on no thread's mask.
 pub fn can_pin_to(core: CoreId) -> bool {
-    let only = CoreMask(Some(CpuSet::new())).with([&core]);
+    let only = CoreMask::of([&core]);
     only.run(CoreMask::of_this_thread).is_ok_and(|granted| granted == only)
 }
 
@@ -103,19 +93,9 @@ fn index_of(core: &CoreId) -> Option<usize> {
 mod tests {
     use super::*;
 
-    fn mask(cores: &[u16]) -> CoreMask {
-        CoreMask(Some(CpuSet::new())).with(&Vec::from_iter(cores.iter().copied().map(CoreId)))
-    }
-
-    #[test]
-    fn cores_are_left_out_only_if_one_remains() {
-        assert_eq!(mask(&[0, 1, 2]).without(&[CoreId(1), CoreId(5), CoreId::MAX]), mask(&[0, 2]));
-        assert_eq!(mask(&[1, 2]).without(&[CoreId(1), CoreId(2)]), mask(&[1, 2]));
-    }
-
     #[test]
     fn a_thread_whose_mask_is_refused_runs_where_it_started() {
-        let thread = mask(&[]).spawn("refused", CoreMask::of_this_thread).unwrap();
+        let thread = CoreMask::of(&[]).spawn("refused", CoreMask::of_this_thread).unwrap();
         assert_eq!(thread.join().unwrap(), CoreMask::of_this_thread());
         assert!(!can_pin_to(CoreId::MAX));
     }

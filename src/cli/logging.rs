@@ -20,6 +20,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, Registry, reload};
 
+use highwater_base::core_mask::CoreMask;
 use highwater_base::error::{ExitStatus, Failure};
 use highwater_base::text::is_hidden;
 use highwater_config::{Log, LogFormat};
@@ -29,6 +30,7 @@ const LINES_MAX: usize = 4096;
 
 enum LoggerMessage {
     Line(Vec<u8>),
+    MoveTo(Box<CoreMask>),
     Stop,
 }
 
@@ -41,6 +43,11 @@ pub struct Logging {
 }
 
 impl Logging {
+    /// Moves the log thread, which starts before the cores are planned. A thread that is stuck stays where it is.
+    pub(crate) fn move_to(&self, cores: CoreMask) {
+        let _ = self.queue.try_send(LoggerMessage::MoveTo(cores.into()));
+    }
+
     /// Changes the log level (`log.level`) at run time.
     pub fn set_level(&self, level: &str) -> Result<(), Failure> {
         self.level.reload(filter_of(level)?).map_err(|e| Failure::new(ExitStatus::Refused, e.to_string()))
@@ -138,7 +145,14 @@ pub fn json_line(level: &str, mut fields: Value) -> String {
 
 fn write_out(lines: &Receiver<LoggerMessage>, dropped: &AtomicU64, format: LogFormat, out: &mut impl Write) {
     for item in lines {
-        let LoggerMessage::Line(line) = item else { break };
+        let line = match item {
+            LoggerMessage::Line(line) => line,
+            LoggerMessage::MoveTo(cores) => {
+                cores.apply();
+                continue;
+            }
+            LoggerMessage::Stop => break,
+        };
         // A write fails only when standard error is closed, and then there is nowhere to report the failure.
         let _ = out.write_all(&line);
         let count = dropped.swap(0, Ordering::Relaxed);

@@ -112,6 +112,7 @@ fn serve(
         .map_err(|e| Failure::new(ExitStatus::Environment, format!("cannot install signal handlers: {e}")))?;
     drop((entered, hangup));
     let engine = Engine::launch_with(loaded, on_cores)?;
+    logging.move_to(engine.helpers);
     let (ready, ended) = (engine.ready(), engine.ended());
     let greet = async {
         if ready.await {

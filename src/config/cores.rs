@@ -78,6 +78,20 @@ impl HostCpus {
         let all: BTreeSet<CoreId> = (0..cores).map(CoreId).collect_tree();
         Self { online: all.clone(), allowed: all, ..Self::default() }
     }
+
+    /// Returns the cores that remain for the control thread, the shards and their helpers.
+    #[doc(hidden)]
+    pub fn usable(&self, cores: &Cores) -> Vec<CoreId> {
+        self.allowed.intersection(&self.online).copied().filter(|core| !cores.keeps(*core)).collect()
+    }
+}
+
+impl Cores {
+    /// Whether `core` is for the program alone, or for the client thread alone.
+    pub(super) fn keeps(&self, core: CoreId) -> bool {
+        self.program.iter().flatten().any(|kept| *kept == core)
+            || (self.client == Some(core) && self.client != self.control)
+    }
 }
 
 /// The cores on which a node's threads run. A node has one control core and at least one shard.
@@ -205,6 +219,25 @@ pub enum CoreError {
         /// The cores that the process may use, as a list such as `0-3,6`.
         allowed: String,
     },
+    /// Two keys name the same core.
+    #[error("`cores.{key}` and `cores.{other}` both name core {core}: take it out of one of them")]
+    Shared {
+        /// One of the settings, such as `program` for `cores.program`.
+        key: &'static str,
+        /// The other setting.
+        other: &'static str,
+        /// The core that both name.
+        core: CoreId,
+    },
+    /// `cores.program` and `cores.client` take every usable core.
+    #[error(
+        "`cores.program` and `cores.client` leave the node none of the cores that the main thread may use ({allowed}): \
+         name fewer, and pin the main thread only after the start"
+    )]
+    NoCoreForNode {
+        /// The cores that the process may use, as a list such as `0-3,6`.
+        allowed: String,
+    },
 }
 
 impl CorePlan {
@@ -219,8 +252,9 @@ impl CorePlan {
     /// - No other node on the host has pinned threads to these cores.
     /// - The process is not in a container. (A container hides which cores other nodes have pinned.)
     pub fn resolve(cores: &Cores, host: &HostCpus) -> Result<Self, CoreError> {
-        let usable: Vec<CoreId> = host.allowed.intersection(&host.online).copied().collect();
+        let usable = host.usable(cores);
         check_named(cores, host)?;
+        check_kept(cores, host)?;
         let allowed = || show_cores(&usable);
         let named = cores.control.is_some() || cores.shards.is_some();
 
@@ -306,6 +340,32 @@ fn check_named(cores: &Cores, host: &HostCpus) -> Result<(), CoreError> {
                 _ => CoreError::Duplicate { core },
             });
         }
+    }
+    Ok(())
+}
+
+/// Checks `cores.program` and `cores.client`. The program's cores may lie outside the affinity mask.
+fn check_kept(cores: &Cores, host: &HostCpus) -> Result<(), CoreError> {
+    let program = cores.program.iter().flatten().map(|core| ("program", *core));
+    for (key, core) in program.chain(cores.client.map(|core| ("client", core))) {
+        if !host.online.contains(&core) {
+            return Err(CoreError::NoSuchCore { key, core, online: show_cores(&host.online) });
+        }
+        let is_client = key == "client";
+        if is_client && !host.allowed.contains(&core) {
+            return Err(CoreError::Forbidden { key, core, allowed: show_cores(&host.allowed) });
+        }
+        let others = [
+            ("shards", cores.shards.as_ref().is_some_and(|shards| shards.contains(&core))),
+            ("control", !is_client && cores.control == Some(core)),
+            ("client", !is_client && cores.client == Some(core)),
+        ];
+        if let Some((other, _)) = others.into_iter().find(|(_, names_it)| *names_it) {
+            return Err(CoreError::Shared { key, other, core });
+        }
+    }
+    if (cores.program.is_some() || cores.client.is_some()) && host.usable(cores).is_empty() {
+        return Err(CoreError::NoCoreForNode { allowed: show_cores(&host.allowed) });
     }
     Ok(())
 }
@@ -451,6 +511,28 @@ mod tests {
         );
         let only = Cores { control: Some(CoreId(0)), ..auto() };
         assert!(refusal(&only, &HostCpus::of(1)).contains("leaves none for a shard"));
+    }
+
+    #[test]
+    fn the_cores_of_the_program_and_of_the_client_thread_get_no_shard() {
+        let keeping = |program, client, cores| Cores {
+            program: parse_cores(program),
+            client: Some(CoreId(client)),
+            ..cores
+        };
+        let host = HostCpus::of(6);
+        assert_eq!(CorePlan::resolve(&keeping("0,3", 2, auto()), &host), Ok(pinned(1, &[4, 5])));
+        assert_eq!(CorePlan::resolve(&keeping("2-5", 0, named(0, &[1])), &host), Ok(pinned(0, &[1])));
+        for (cores, words) in [
+            (keeping("1", 2, named(0, &[1])), "`cores.program` and `cores.shards` both name core 1"),
+            (keeping("0", 2, named(0, &[1])), "`cores.program` and `cores.control`"),
+            (keeping("3", 1, named(0, &[1])), "`cores.client` and `cores.shards`"),
+            (keeping("2", 2, auto()), "`cores.program` and `cores.client` both"),
+            (keeping("6", 2, auto()), "`cores.program` names core 6, which does not exist"),
+            (keeping("0-4", 5, auto()), "leave the node none"),
+        ] {
+            assert!(refusal(&cores, &host).contains(words), "{words}");
+        }
     }
 
     #[test]

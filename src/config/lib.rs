@@ -41,6 +41,7 @@ mod secret;
 mod serving;
 #[doc(hidden)]
 pub mod shape;
+mod thread_cores;
 mod topology;
 mod unexpanded;
 #[doc(hidden)]
@@ -91,6 +92,7 @@ pub use serving::Serving;
 pub use shape::HostPort;
 pub use shape::parse_size;
 use shape::show_size;
+pub use thread_cores::ThreadCores;
 pub use topology::Topology;
 pub use yaml::FILE_BYTES_MAX;
 
@@ -399,7 +401,7 @@ pub struct Cores {
     pub shards: Option<Vec<CoreId>>,
     /// The number of shards, as an alternative to listing their cores in `shards`. `None` means one shard per
     /// usable core, except for the control thread's core. A CPU quota, or a low limit on memory or open files, can
-    /// lower this default.
+    /// lower this default. A new node on a large host leaves one core in nine without a shard.
     pub shard_count: Option<u32>,
     /// Whether to pin threads to cores. `None` means yes if each thread can have a dedicated core, or if `control`
     /// or `shards` names specific cores.
@@ -416,6 +418,14 @@ pub struct Cores {
     pub balance: Option<bool>,
     /// The shards that are kept for chosen topics or partitions.
     pub reserved: Vec<Reservation>,
+    /// The cores that are kept free for the threads of a program that embeds the node.
+    pub program: Option<Vec<CoreId>>,
+    /// The core of the thread through which a program's handles reach other nodes. It may be the core in `control`.
+    pub client: Option<CoreId>,
+    /// Whether the shards poll without end, whatever `spin` says. Each then keeps its core busy.
+    pub poll_shards: bool,
+    /// Whether the thread through which a program's handles reach other nodes polls without end.
+    pub poll_client: bool,
 }
 
 /// The runtime that drives a shard's thread.

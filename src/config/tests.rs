@@ -221,7 +221,7 @@ fn an_unknown_key_names_its_line_and_the_nearest_key() {
     );
     assert_eq!(
         refused("cores: {quux: 1}\n"),
-        "highwater.yaml, line 1: unknown key `quux` in `cores`; known there: control, shards, shard_count, pin, spin_us, runtime, io, balance, reserved"
+        "highwater.yaml, line 1: unknown key `quux` in `cores`; known there: control, shards, shard_count, pin, spin_us, runtime, io, balance, reserved, program, client, poll_shards, poll_client"
     );
 }
 

@@ -27,7 +27,7 @@ pub(super) struct WaiterInterest {
 
 impl WaiterInterest {
     pub fn on_poll(&self) {
-        if !self.is_awaited.swap(true, Ordering::SeqCst) {
+        if !self.is_awaited() && !self.is_awaited.swap(true, Ordering::SeqCst) {
             fence(Ordering::SeqCst);
             self.release.get().into_iter().for_each(Waker::wake_by_ref);
         }

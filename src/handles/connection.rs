@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -32,11 +32,11 @@ const TICK: Duration = Duration::from_millis(250);
 /// Opens a connection.
 pub type Dial = Box<dyn Fn() -> BoxFuture<'static, Result<Box<dyn Wire>, Failure>> + Send + Sync>;
 
-/// How the connections of a process without a node differ.
+/// How connections differ.
 #[derive(Clone, Default)]
 pub struct ConnectionOptions {
-    /// Whoever sends on an idle connection writes to its socket, which saves waking a thread. In a node, a shard may be
-    /// the sender or wait for it.
+    /// Whoever sends on an idle connection writes to its socket, which saves waking a thread. This is only for connections
+    /// whose senders no shard waits for.
     pub writes_inline: bool,
     /// Is notified while a request is overdue, since its node may have been replaced.
     pub overdue: Option<Arc<Notify>>,
@@ -76,7 +76,10 @@ impl<C: Call + Send, F: FnOnce(Result<C::Response, RequestFailure>) + Send> Eras
         let response =
             decode_response::<C>(version, frame).ok().filter(|(received, _)| *received == correlation);
         let is_sound = response.is_some();
-        (self.3)(
+        let Self(request, _, _, done) = *self;
+        // A producer fills the memory of an answered batch again, if nothing else refers to it.
+        drop(request);
+        done(
             response
                 .map(|(_, response)| response)
                 .ok_or_else(|| lost("a node's response cannot be read", true)),
@@ -112,8 +115,9 @@ impl PipelinedConnection {
     /// Dials at the first request.
     pub fn new(world: &Arc<dyn World>, options: ConnectionOptions, dial: Dial) -> Self {
         let (jobs, queue) = mpsc::unbounded_channel();
-        let (socket, queued) = Default::default();
-        let shared = Arc::new(Shared { world: Arc::clone(world), options, socket, queued });
+        let (socket, queued, is_open, paused_until_ns) = Default::default();
+        let shared =
+            Arc::new(Shared { world: Arc::clone(world), options, socket, queued, is_open, paused_until_ns });
         let connection = Self { jobs, shared: Arc::clone(&shared) };
         let task = ConnectionTask {
             shared,
@@ -165,9 +169,23 @@ impl PipelinedConnection {
         let _ = self.jobs.send(Job::Abort);
     }
 
+    /// Whether `other` is a clone of this.
+    pub fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.shared.is_open.load(Ordering::Relaxed)
+    }
+
+    pub fn is_paused(&self, now: Instant) -> bool {
+        now.as_nanos() < self.shared.paused_until_ns.load(Ordering::Relaxed)
+    }
+
     /// Notes that the node reads nothing for a time, because of a quota. That time counts against no request.
     pub fn pause(&self, time: Duration) {
         if !time.is_zero() {
+            self.shared.paused_until_ns.store((self.shared.world.now() + time).as_nanos(), Ordering::Relaxed);
             // Without the task there is no request.
             let _ = self.jobs.send(Job::Pause(time));
         }
@@ -181,6 +199,8 @@ struct Shared {
     socket: Mutex<Option<Socket>>,
     /// The requests and aborts that wait for the task. No later request may overtake them.
     queued: AtomicUsize,
+    is_open: AtomicBool,
+    paused_until_ns: AtomicU64,
 }
 
 impl Shared {
@@ -227,8 +247,10 @@ impl ConnectionTask {
         while poll_fn(|cx| self.poll_request(cx)).await {
             let Some(wire) = self.open(&dial).await else { continue };
             *self.shared.lock() = Some(Socket::new(wire));
+            self.shared.is_open.store(true, Ordering::Relaxed);
             let (mut tick, mut is_expiring) = (Sleep::new(&self.shared.world, TICK), false);
             let served = poll_fn(|cx| self.poll_serve(cx, &mut tick, &mut is_expiring)).await;
+            self.shared.is_open.store(false, Ordering::Relaxed);
             let socket = self.shared.lock().take();
             if let (Err(error), Some(Socket { wire, sent, .. })) = (served, socket) {
                 let why = lost(wire.explain(&error), true);
@@ -442,7 +464,13 @@ impl Socket {
             }
             match self.wire.read(&mut self.buffer)? {
                 0 => return Err(ErrorKind::UnexpectedEof.into()),
-                read => self.unread.extend_from_slice(&self.buffer[..read]),
+                read => {
+                    // Small responses share a block, so that a consumer seldom frees this thread's memory.
+                    if !self.unread.try_reclaim(read) {
+                        self.unread.reserve(READ_BYTES);
+                    }
+                    self.unread.extend_from_slice(&self.buffer[..read]);
+                }
             }
         }
     }
@@ -493,7 +521,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let peer = Peer::Address(listener.local_addr().unwrap().to_string());
         std::thread::spawn(move || listener.incoming().take(2).for_each(|stream| _ = serve(stream.unwrap())));
-        let world: Arc<dyn World> = Arc::new(Process::without_node(Default::default()));
+        let world: Arc<dyn World> = Arc::new(Process::without_node(Default::default(), Default::default()));
         let (options, own) = (ConnectionOptions { writes_inline, overdue: None }, Arc::clone(&world));
         PipelinedConnection::new(&world, options, Box::new(move || own.dial(peer.clone())))
     }

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 use highwater_shards::ids::{NodeId, ProducerEpoch, ProducerId};
 use highwater_shards::reactor::outside::Gate;
 use highwater_shards::round_trip::RoundTrip;
@@ -16,11 +16,13 @@ use highwater_shards::time::Instant;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::connection::{ConnectionOptions, PipelinedConnection};
+use super::pool::Pools;
 use super::stop::{OrderlyStop, SharedOutcome};
 use super::timer::{Sleep, Timer};
 use super::world::{Peer, World};
 use crate::client::ANSWER_BYTES_MAX;
 use crate::control::forming::show;
+use crate::error::{ExitStatus, Failure};
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
@@ -66,6 +68,7 @@ pub struct HandleEnv {
     pub world: Arc<dyn World>,
     pub remote: Option<RemoteEnv>,
     pub stop: OrderlyStop,
+    pub pools: Pools,
 }
 
 /// What handles have in a process without a node.
@@ -289,18 +292,28 @@ impl HandleEnv {
 
     /// Returns a new connection to any node, including the local one.
     pub fn connection(&self, node: NodeId) -> PipelinedConnection {
+        self.connection_with(node, self.remote.is_some())
+    }
+
+    pub(crate) fn connection_with(&self, node: NodeId, writes_inline: bool) -> PipelinedConnection {
+        let shortage = Arc::clone(&self.pools.shortage);
         let overdue = self.remote.as_ref().map(|remote| Arc::clone(&remote.overdue));
         let (world, images, is_remote) = (Arc::clone(&self.world), self.images.clone(), overdue.is_some());
         let dial = move || {
             let address =
                 images.borrow().nodes.get(&node).filter(|_| is_remote).map(|info| show(&info.client));
-            world.dial(address.map_or(Peer::Node(node), Peer::Address))
+            let (clock, shortage) = (Arc::clone(&world), Arc::clone(&shortage));
+            // Descriptors may come free, so the handles go on trying as for any node that they cannot reach.
+            let note = move |failure: Failure| {
+                if failure.status != ExitStatus::Environment {
+                    return failure;
+                }
+                shortage.note(clock.now());
+                Failure::new(ExitStatus::Unreachable, failure.message)
+            };
+            world.dial(address.map_or(Peer::Node(node), Peer::Address)).map_err(note).boxed()
         };
-        PipelinedConnection::new(
-            &self.world,
-            ConnectionOptions { writes_inline: is_remote, overdue },
-            Box::new(dial),
-        )
+        PipelinedConnection::new(&self.world, ConnectionOptions { writes_inline, overdue }, Box::new(dial))
     }
 
     /// Creates a topic, without waiting for its leaders.

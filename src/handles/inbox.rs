@@ -4,9 +4,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use crossbeam_queue::SegQueue;
+use bytes::Bytes;
+use crossbeam_queue::ArrayQueue;
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::reactor::outside::Answers;
+use highwater_shards::reactor::passing::SpillQueue;
 
 /// Handles the responses in a [`ResponseInbox`].
 pub(super) trait InboxOwner: Send + Sync {
@@ -17,22 +19,26 @@ pub(super) trait InboxOwner: Send + Sync {
 
 /// Queues responses until the producer or consumer that sent the requests processes them.
 pub(super) struct ResponseInbox {
-    answers: SegQueue<(Token, Answer)>,
+    answers: SpillQueue<(Token, Answer)>,
+    spent_lists: ArrayQueue<Vec<Bytes>>,
     has_ended: AtomicBool,
     owner: Weak<dyn InboxOwner>,
 }
 
 impl ResponseInbox {
-    pub fn new(owner: Weak<dyn InboxOwner>) -> Arc<Self> {
-        Arc::new(Self { answers: SegQueue::new(), has_ended: AtomicBool::new(false), owner })
+    pub fn new(owner: Weak<dyn InboxOwner>, slots: usize) -> Arc<Self> {
+        let (answers, spent_lists) = (SpillQueue::new(slots), ArrayQueue::new(slots));
+        Arc::new(Self { answers, spent_lists, has_ended: AtomicBool::new(false), owner })
     }
 
     pub fn next(&self) -> Option<(Token, Answer)> {
         self.answers.pop()
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.answers.is_empty()
+    /// Leaves the emptied list of a read to the thread of the next answer. With glibc's allocator, freeing the memory of
+    /// another thread takes that thread's lock.
+    pub fn give_back(&self, list: Vec<Bytes>) {
+        let _ = self.spent_lists.push(list);
     }
 
     /// Whether a shard has stopped. If so, some responses may never arrive.
@@ -47,6 +53,7 @@ impl Answers for ResponseInbox {
         if let Some(owner) = self.owner.upgrade() {
             owner.on_answers();
         }
+        self.spent_lists.pop();
     }
 
     fn on_end(&self) {

@@ -3,10 +3,12 @@
 //!
 //! Use it through the `highwater` crate, which shows what is supported.
 
+mod batch_list;
 mod coalescing;
 mod connection;
 mod consumer;
 mod coordinator;
+mod errands;
 mod events;
 #[doc(hidden)]
 pub mod farewell;
@@ -19,6 +21,7 @@ mod leader_calls;
 mod link;
 mod on_cores;
 mod pacing;
+mod pool;
 #[doc(hidden)]
 pub mod process;
 mod producer;
@@ -51,7 +54,7 @@ pub use consumer::{Consumer, ConsumerBuilder, Next, Start};
 pub use events::{Event, Events, NextChange};
 pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
 pub use on_cores::{ExtensionSettings, OnCores};
-pub use producer::{Deliveries, Delivery, Full, Placed, Producer, ProducerBuilder};
+pub use producer::{Claim, Deliveries, Delivery, Full, Placed, Producer, ProducerBuilder};
 pub use protocol::{Protocol, ProtocolLimits, Session, SessionHandle};
 pub use queue::{Job, Queue, QueueBuilder};
 pub use record::{Read, Record, Records, fetched};

@@ -1,6 +1,7 @@
 //! Records: what a producer publishes, and what a consumer reads.
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,7 +10,9 @@ use highwater_shards::ids::{LeaderEpoch, Offset, ProducerId, TopicId};
 use highwater_shards::mail::ReadOut;
 use highwater_shards::transaction::Aborted;
 use highwater_shards::transaction::ledger::CommittedFilter;
+use smallvec::SmallVec;
 
+use crate::batch_list::{BatchList, Batches};
 use crate::handle::{Error, ErrorKind, Reason, Result};
 use crate::kafka::messages::fetch::PartitionData;
 
@@ -21,9 +24,64 @@ const BATCH_BYTES_MAX: usize = 1 << 30;
 pub struct Record<'a> {
     pub(super) key: Option<&'a [u8]>,
     pub(super) value: Option<&'a [u8]>,
-    pub(super) headers: Vec<(&'a [u8], Option<&'a [u8]>)>,
+    pub(super) headers: Headers<'a>,
     pub(super) partition: Option<u32>,
     pub(super) timestamp_ms: Option<i64>,
+}
+
+type Header<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// This is no `Cow`, which would make a record invariant in its lifetime.
+#[derive(Clone, Eq)]
+pub(super) enum Headers<'a> {
+    Borrowed(&'a [Header<'a>]),
+    Owned(Vec<Header<'a>>),
+}
+
+impl<'a> Headers<'a> {
+    fn push(&mut self, header: Header<'a>) {
+        match self {
+            Self::Borrowed(earlier) => *self = earlier.iter().copied().chain([header]).collect(),
+            Self::Owned(all) => all.push(header),
+        }
+    }
+}
+
+impl Default for Headers<'_> {
+    #[inline]
+    fn default() -> Self {
+        Self::Borrowed(&[])
+    }
+}
+
+impl<'a> Deref for Headers<'a> {
+    type Target = [Header<'a>];
+
+    #[inline]
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Self::Borrowed(all) => all,
+            Self::Owned(all) => all,
+        }
+    }
+}
+
+impl<'a> FromIterator<Header<'a>> for Headers<'a> {
+    fn from_iter<I: IntoIterator<Item = Header<'a>>>(headers: I) -> Self {
+        Self::Owned(Vec::from_iter(headers))
+    }
+}
+
+impl PartialEq for Headers<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+    }
+}
+
+impl fmt::Debug for Headers<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        (**self).fmt(f)
+    }
 }
 
 impl<'a> Record<'a> {
@@ -56,6 +114,13 @@ impl<'a> Record<'a> {
     #[must_use]
     pub fn raw_header(mut self, name: &'a [u8], value: Option<&'a [u8]>) -> Self {
         self.headers.push((name, value));
+        self
+    }
+
+    /// Replaces all headers with these names and values. Unlike [`Self::header`], this allocates nothing.
+    #[must_use]
+    pub fn raw_headers(mut self, headers: &'a [(&'a [u8], Option<&'a [u8]>)]) -> Self {
+        self.headers = Headers::Borrowed(headers);
         self
     }
 
@@ -196,8 +261,7 @@ pub struct Records {
     topic: Arc<str>,
     high_watermark: Offset,
     partition: u32,
-    /// The header and the decompressed records of each batch.
-    batches: Vec<(BatchHeader, Bytes)>,
+    batches: BatchList,
     /// The requested start offset; the first batch may also hold earlier records.
     pub(super) from: Offset,
     /// The offset after the last record.
@@ -205,7 +269,7 @@ pub struct Records {
     /// Whether compaction has removed records between `from` and `next`.
     pub(super) has_holes: bool,
     /// The leader epochs of the batches that were read, each with the offset of its first one.
-    pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
+    pub(super) epochs: SmallVec<[(LeaderEpoch, Offset); 1]>,
     /// The group whose member has read the records, and so may commit them.
     pub(super) read_by: Option<GroupTopic>,
 }
@@ -233,22 +297,28 @@ fn unpack(header: &BatchHeader, bytes: &Bytes) -> Result<Bytes, String> {
 impl Records {
     /// Wraps the batches of a log read, and filters out transaction markers and aborted transactions.
     #[doc(hidden)]
-    pub fn new(topic: &Arc<str>, partition: u32, from: Offset, read: ReadOut) -> Result<Self> {
+    pub fn new(topic: &Arc<str>, partition: u32, from: Offset, mut read: ReadOut) -> Result<Self> {
+        Self::drain(topic, partition, from, &mut read)
+    }
+
+    /// Like [`Self::new`], but leaves the emptied list of batches in `read`.
+    pub(super) fn drain(topic: &Arc<str>, partition: u32, from: Offset, read: &mut ReadOut) -> Result<Self> {
         let damaged = |why: String| {
             Error::new(
                 ErrorKind::Damaged,
                 format!("records of partition {partition} from offset {from} on: {why}"),
             )
         };
-        let (mut batches, mut next) = (Vec::with_capacity(read.records.len()), from);
-        let (mut has_holes, mut epochs) = (false, Vec::<(LeaderEpoch, Offset)>::new());
+        let (mut batches, mut next) = (BatchList::new(), from);
+        let (mut has_holes, mut epochs) = (false, SmallVec::<[(LeaderEpoch, Offset); 1]>::new());
+        batches.0.reserve(read.records.len());
         let mut filter = CommittedFilter::new(&read.aborted);
-        for bytes in read.records {
+        for bytes in read.records.drain(..) {
             let header = batch::parse_header(&bytes).map_err(|why| damaged(why.to_string()))?;
             let base = header.base().ok_or_else(|| damaged("a batch has no offset".into()))?;
             let end = base.plus(header.offsets());
             match filter.delivers(&header).then(|| unpack(&header, &bytes)).transpose() {
-                Ok(plain) => batches.extend(plain.map(|plain| (header, plain))),
+                Ok(plain) => batches.0.extend(plain.map(|plain| (header, plain))),
                 // The records before it are delivered first, and the next read begins here.
                 Err(_) if next > from => break,
                 Err(why) => return Err(damaged(format!("{why}; to give them up, go on at offset {end}"))),
@@ -264,18 +334,37 @@ impl Records {
         Ok(Self { topic, high_watermark, partition, batches, from, next, has_holes, epochs, read_by: None })
     }
 
+    /// Splits the first `count` records off, unless there are no more than that.
+    pub(super) fn split_first(&mut self, count: usize) -> Option<Self> {
+        let next = Offset(self.iter().nth(count)?.offset);
+        let (mut batches, rest) = (BatchList::new(), &mut self.batches.0);
+        let base = |header: &BatchHeader| header.base().unwrap_or_default();
+        while base(&rest[0].0).plus(rest[0].0.offsets()) <= next {
+            batches.0.extend(rest.pop_front());
+        }
+        let (header, plain) = &mut rest[0];
+        let (records, bytes) = batch::Records::new(header, plain)
+            .map_while(Result::ok)
+            .take_while(|record| base(header).plus(record.offset_delta.into()) < next)
+            .fold((0, 0), |(records, bytes), record| (records + 1, bytes + record.bytes.len()));
+        batches.0.push_back((BatchHeader { records, ..*header }, plain.split_to(bytes)));
+        header.records -= records;
+        let (from, topic) = (std::mem::replace(&mut self.from, next), Arc::clone(&self.topic));
+        Some(Self { topic, batches, from, next, epochs: SmallVec::new(), read_by: None, ..*self })
+    }
+
     /// Whether there is nothing to deliver: the read was empty, or held only transaction markers and aborted records.
     pub(super) fn has_nothing_to_deliver(&self) -> bool {
-        self.batches.is_empty()
+        self.batches.0.is_empty()
     }
 
     /// Returns the size of the decompressed batches.
     pub(super) fn bytes(&self) -> usize {
-        self.batches.iter().map(|(_, plain)| plain.len()).sum()
+        self.batches.0.iter().map(|(_, plain)| plain.len()).sum()
     }
 
-    pub(super) fn batches(&self) -> &[(BatchHeader, Bytes)] {
-        &self.batches
+    pub(super) fn batches(&self) -> &Batches {
+        &self.batches.0
     }
 
     /// Returns the name of the topic that the records are from.
@@ -298,15 +387,15 @@ impl Records {
         self.next.0
     }
 
-    /// Returns the records in order.
+    /// Returns the records in order. Unlike `for record in &records`, which boxes its iterator, this allocates nothing.
     pub fn iter(&self) -> impl Iterator<Item = Read<'_>> + Send {
-        ReadIter { of: self, batches: self.batches.iter(), current: None }
+        ReadIter { of: self, batches: self.batches.0.iter(), current: None }
     }
 }
 
 struct ReadIter<'a> {
     of: &'a Records,
-    batches: std::slice::Iter<'a, (BatchHeader, Bytes)>,
+    batches: std::collections::vec_deque::Iter<'a, (BatchHeader, Bytes)>,
     /// The batch that is being read, its base offset, and its unread records.
     current: Option<(&'a (BatchHeader, Bytes), Offset, batch::Records<'a>)>,
 }
@@ -391,8 +480,16 @@ impl<'a> Read<'a> {
     }
 
     /// Returns the value as reference-counted `Bytes`, without a copy. The result can outlive the [`Records`].
+    ///
+    /// It keeps all the memory alive that the value was read from: a block of the journal, a read from the disk, or
+    /// another node's response. That can be megabytes for a small value, so keep [`Self::value_copy`] instead.
     pub fn value_bytes(&self) -> Option<Bytes> {
         self.record.value.map(|value| self.share(value))
+    }
+
+    /// Returns a copy of the value, which holds no other memory.
+    pub fn value_copy(&self) -> Option<Bytes> {
+        self.record.value.map(Bytes::copy_from_slice)
     }
 
     /// Returns a part of this record without a copy.

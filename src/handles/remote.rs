@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_base::CoreId;
 use highwater_shards::ids::NodeId;
 
 use super::handle_env::HandleEnv;
-use super::process::Process;
+use super::process::{Process, ThreadPlacement};
 use super::rights::HandleRights;
 use super::service::{Service, ServiceHandle};
 use super::stop::SharedOutcome;
@@ -16,6 +17,7 @@ use super::{
     ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote_metadata, topic_changes,
 };
 use crate::client::{ClientCredentials, ConnectionSecurity};
+use crate::core_mask::{CoreMask, can_pin_to};
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 
 /// A builder for a [`Remote`].
@@ -25,6 +27,8 @@ use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 pub struct RemoteBuilder {
     addresses: Vec<String>,
     access: ConnectionSecurity,
+    core: Option<CoreId>,
+    polls: bool,
 }
 
 impl RemoteBuilder {
@@ -51,6 +55,18 @@ impl RemoteBuilder {
         self
     }
 
+    /// Pins the thread of the connections to a core, as `cores.client` does in a node.
+    pub fn client_core(mut self, core: u16) -> Self {
+        self.core = Some(CoreId(core));
+        self
+    }
+
+    /// Lets the thread of the connections poll without end, as `cores.poll_client` does in a node.
+    pub fn poll_client(mut self) -> Self {
+        self.polls = true;
+        self
+    }
+
     /// Blocks until one of the nodes has answered.
     ///
     /// # Errors
@@ -61,7 +77,18 @@ impl RemoteBuilder {
 
     /// Like [`Self::connect`], without blocking.
     pub fn connect_async(self) -> Pending<Remote> {
-        let process = Arc::new(Process::without_node(self.access));
+        let mut placement = ThreadPlacement { client_polls: self.polls, ..ThreadPlacement::default() };
+        if let Some(core) = self.core {
+            if !can_pin_to(core) {
+                let why = format!("`client_core` names core {core}, on which this process cannot run");
+                return Pending::ready(Err(Error::new(ErrorKind::Environment, why)));
+            }
+            let others =
+                CoreMask::of(&Vec::from_iter(placement.helpers.cores().filter(|other| *other != core)));
+            (placement.client, placement.helpers, placement.background) =
+                (CoreMask::of([&core]), others, others);
+        }
+        let process = Arc::new(Process::without_node(self.access, placement));
         if !process.start_threads() {
             return Pending::ready(Err(Error::new(
                 ErrorKind::Environment,
@@ -94,7 +121,7 @@ impl Remote {
     /// `addresses` are the Kafka ports of some nodes, as `HOST:PORT` with commas between.
     pub fn builder(addresses: &str) -> RemoteBuilder {
         let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
-        RemoteBuilder { addresses, access: ConnectionSecurity::default() }
+        RemoteBuilder { addresses, access: ConnectionSecurity::default(), core: None, polls: false }
     }
 
     /// Returns a handle for calling the service `name`. Blocks until a node has described it.
@@ -214,5 +241,6 @@ pub fn start(world: Arc<dyn World>, addresses: Vec<String>) -> Arc<HandleEnv> {
         world,
         remote: Some(remote),
         stop: Default::default(),
+        pools: Default::default(),
     })
 }

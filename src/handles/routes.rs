@@ -10,9 +10,11 @@ use highwater_shards::mail::{Answer, Op, PartitionError, Token};
 use highwater_shards::reactor::outside::Answers;
 use litemap::LiteMap;
 
+use super::errands::{Errands, Runner, slots_for};
 use super::handle_env::HandleEnv;
-use super::link::Link;
-use super::world::LocalShards;
+use super::link::requests::TopicCalls;
+use super::link::{FarOp, Link, leadership};
+use super::world::{Helper, LocalShards};
 use crate::handle::{Error, Result};
 use crate::metadata::image::{Image, Topic};
 
@@ -22,20 +24,24 @@ pub struct LeaderRoutes {
     /// The topic's id. A recreated topic of the same name has another id, and its offsets are unrelated.
     pub id: TopicId,
     env: Arc<HandleEnv>,
-    inbox: Arc<dyn Answers>,
     local_shards: Box<dyn LocalShards>,
-    links: Mutex<LiteMap<NodeId, Arc<Link>>>,
+    far: Arc<Errands<FarRoutes>>,
 }
 
 impl LeaderRoutes {
     pub fn new(topic: &Topic, env: &Arc<HandleEnv>, inbox: Arc<dyn Answers>) -> Self {
+        let far = FarRoutes {
+            env: Arc::clone(env),
+            topic: (Arc::clone(&topic.name), topic.id),
+            inbox: Arc::clone(&inbox),
+            links: Mutex::default(),
+        };
         Self {
             topic: Arc::clone(&topic.name),
             id: topic.id,
             env: Arc::clone(env),
-            local_shards: env.world.enter(Arc::clone(&inbox)),
-            inbox,
-            links: Mutex::default(),
+            local_shards: env.world.enter(inbox),
+            far: Errands::new(&env.world, Helper::Client, slots_for(topic.partitions.len()), far),
         }
     }
 
@@ -75,11 +81,48 @@ impl LeaderRoutes {
             let shard = image.local_shard(partition);
             return shard.map(|shard| self.local_shards.submit(shard, token, partition, op)).is_some();
         }
-        let open = || Arc::new(Link::new(&self.env, node, topic, &self.inbox));
+        let op = FarOp {
+            index,
+            token,
+            leadership: leadership(image, self.id, index),
+            revision: image.revision,
+            op,
+        };
+        if self.far.may_run_here() {
+            return self.far.runner.send(node, op);
+        }
+        self.far.send((node, op));
+        true
+    }
+}
+
+/// The links of one handle to other nodes.
+struct FarRoutes {
+    env: Arc<HandleEnv>,
+    topic: (Arc<str>, TopicId),
+    inbox: Arc<dyn Answers>,
+    links: Mutex<LiteMap<NodeId, Arc<Link>>>,
+}
+
+impl FarRoutes {
+    fn send(&self, node: NodeId, op: FarOp) -> bool {
+        let (name, id) = &self.topic;
+        let open = || Arc::new(Link::new(TopicCalls::new(&self.env, name, *id), node, &self.inbox));
         let link = Arc::clone(
             self.links.lock().unwrap_or_else(PoisonError::into_inner).entry(node).or_insert_with(open),
         );
-        link.send(image, index, token, op)
+        link.send(op)
+    }
+}
+
+impl Runner for FarRoutes {
+    type Errand = (NodeId, FarOp);
+
+    fn run(&self, (node, op): Self::Errand) {
+        let (token, refusal) = (op.token, Answer::refusal(&op.op, PartitionError::NotOwned));
+        if !self.send(node, op) {
+            self.inbox.on_answer(token, refusal);
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -18,6 +18,18 @@ use crate::metadata::image::Incarnation;
 
 /// What a timer runs. It must not block.
 pub type TimerJob = Box<dyn FnOnce() + Send>;
+
+/// A thread that works for the handles.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Helper {
+    /// It runs the timers.
+    Timers,
+    /// It runs the tasks and connections.
+    Client,
+    /// It compresses and splits batches. Equal numbers mean the same thread.
+    Batches(usize),
+}
 
 /// No method blocks, and none runs a job, a task or a callback before it returns.
 pub trait World: Send + Sync {
@@ -44,6 +56,11 @@ pub trait World: Send + Sync {
     /// Runs a task in the background.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 
+    /// Calls `waker` on a helper thread. In a real process, this takes no lock and allocates nothing.
+    fn wake_on(&self, _: Helper, waker: Waker) {
+        self.spawn(Box::pin(async { waker.wake() }));
+    }
+
     /// Whether the calling thread may wait for a shard or a task.
     fn may_block(&self) -> bool;
 
@@ -63,6 +80,11 @@ pub trait World: Send + Sync {
 pub trait LocalShards: Send + Sync {
     /// Sends an operation. A shard gets those of one `LocalShards` in order.
     fn submit(&self, shard: ShardId, token: Token, partition: PartitionId, op: Op);
+
+    /// Sends an operation that sees only committed transactions.
+    fn submit_committed(&self, shard: ShardId, token: Token, partition: PartitionId, op: Op) {
+        self.submit(shard, token, partition, Op::Committed(Box::new(op)));
+    }
 }
 
 /// The far end of a connection.

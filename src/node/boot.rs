@@ -22,7 +22,9 @@ use super::metadata_files::{self, MetadataFiles, MetadataRemedy};
 use super::reshard::{StoredHandoffNotes, reshard};
 use super::shard_count::{self, ProcessLimits};
 use super::shards::{disk_space, entropy, shard_setups};
-use crate::config::{Config, CoreClaims, CorePlan, HostCpus, LoadedConfig, Memory, Mode, memory_limit};
+use crate::config::{
+    Config, CoreClaims, CorePlan, HostCpus, LoadedConfig, Memory, Mode, ThreadCores, memory_limit,
+};
 use crate::control::forming::{ClusterId, Founders, Member};
 use crate::control::lease::LeaseDurations;
 use crate::control::{Control, ControlConfig, Reservations};
@@ -66,18 +68,20 @@ pub(crate) fn log_start(config: &Config, plan: &CorePlan) {
 #[cfg_attr(not(internals), doc(hidden))]
 pub fn plan_cores(loaded: &LoadedConfig) -> Result<(CorePlan, CoreClaims), Failure> {
     let (mut host, wanted) = (HostCpus::read(), &loaded.config.cores);
-    if wanted.pin != Some(false) {
-        // With `isolcpus`, the cores that are meant for pinned threads are outside the main thread's mask.
-        for &core in wanted.control.iter().chain(wanted.shards.iter().flatten()) {
-            if !host.allowed.contains(&core) && can_pin_to(core) {
-                host.allowed.insert(core);
-            }
+    let named =
+        wanted.control.iter().chain(wanted.shards.iter().flatten()).filter(|_| wanted.pin != Some(false));
+    // With `isolcpus`, the cores that are meant for pinned threads are outside the main thread's mask.
+    for &core in named.chain(&wanted.client) {
+        if !host.allowed.contains(&core) && can_pin_to(core) {
+            host.allowed.insert(core);
         }
     }
     let mut claims = host.claim();
+    let has_journal = |shard| loaded.config.storage.data_dir.join(DataDir::journal_name(shard)).exists();
     let plan = shard_count::plan(&loaded.config, &host, ProcessLimits::of_process())
+        .and_then(|plan| shard_count::spare_cores(plan, wanted, &host, has_journal))
         .map_err(|e| Failure::new(ExitStatus::Environment, e.to_string()))?;
-    let (shards, cores) = (plan.shards.len(), host.allowed.intersection(&host.online).count());
+    let (shards, cores) = (plan.shards.len(), host.usable(wanted).len());
     if shards > cores.max(1) {
         highwater_base::warn!(
             shards,
@@ -85,8 +89,22 @@ pub fn plan_cores(loaded: &LoadedConfig) -> Result<(CorePlan, CoreClaims), Failu
             "there are more shards than cores, so they take turns and answers are slower: lower `cores.shard_count`"
         );
     }
+    if wanted.poll_shards && !plan.pinned {
+        highwater_base::warn!(
+            "the shards poll without cores of their own, which delays other threads: set `cores.shards`"
+        );
+    }
+    if wanted.poll_client && wanted.client.is_none_or(|core| plan.control == Some(core)) {
+        highwater_base::warn!(
+            "the client thread polls without a core of its own, which delays other threads: set `cores.client`"
+        );
+    }
     claims.keep(&plan);
     Ok((plan, claims))
+}
+
+pub(crate) fn thread_cores(config: &Config, plan: &CorePlan) -> ThreadCores {
+    ThreadCores::plan(&config.cores, plan, CoreMask::of_main_thread().cores())
 }
 
 /// Reads the files that `config` names, as a start does, and changes nothing. Returns why a start would fail.
@@ -176,7 +194,7 @@ pub(crate) fn boot_extended(
     extensions: &ShardExtensions,
     executors: Option<Executors>,
 ) -> Result<(Node, Incarnation), NodeError> {
-    CoreMask::for_start(&plan.shards)
+    CoreMask::of(&thread_cores(config, plan).start)
         .run(|| boot_on_this_thread(config, plan, extensions, executors))
         .map_err(no_thread)?
 }
@@ -191,7 +209,8 @@ fn boot_on_this_thread(
     extensions: &ShardExtensions,
     executors: Option<Executors>,
 ) -> Result<(Node, Incarnation), NodeError> {
-    let helpers = CoreMask::for_helpers(&plan.shards);
+    let threads = thread_cores(config, plan);
+    let helpers = CoreMask::of(&threads.helpers);
     let listening = extensions.protocols.iter().filter(|protocol| protocol.address.is_some()).count();
     if listening > PROTOCOLS_MAX {
         let why = format!("a node serves at most {PROTOCOLS_MAX} protocols of the program, not {listening}");
@@ -361,12 +380,17 @@ fn boot_on_this_thread(
             LocalQueryHandler::new(config, io, &plan.shards, &gates, &commands, images.clone(), space);
         #[cfg(feature = "remote")]
         if let Some(bucket) = bucket {
-            let started = bucket.start((config, plan, memory.bucket), &gates, &commands, images.clone());
+            let started = bucket.start(
+                (config, &threads.background[..], memory.bucket),
+                &gates,
+                &commands,
+                images.clone(),
+            );
             local.bucket = Some(started.map_err(no_thread)?);
         }
         #[cfg(feature = "mirror")]
         {
-            let settings = (config, plan, memory.mirror);
+            let settings = (config, &threads.background[..], memory.mirror);
             let started =
                 crate::runtime::mirror::MirrorHandle::start(settings, &gates, &commands, images.clone());
             local.mirrors = started.map_err(no_thread)?;

@@ -1,5 +1,7 @@
 //! Fits the default number of shards to the limits of the process. A small container sees all cores of a large host.
 
+use highwater_shards::ids::ShardId;
+use highwater_shards::reactor::file_cores::SHARDS_PER_SPARE_CORE;
 use rustix::process::{Resource, getrlimit};
 
 use crate::config::{Config, CoreError, CorePlan, Cores, HostCpus, Memory, memory_limit};
@@ -49,6 +51,25 @@ pub(super) fn plan(config: &Config, host: &HostCpus, limits: ProcessLimits) -> R
     CorePlan::resolve(&Cores { shard_count: Some(count), ..config.cores.clone() }, host)
 }
 
+/// Lowers the default number of shards until their chores fit on the other cores. A data directory that has a journal for
+/// each shard of `plan` keeps that number, so that an upgrade changes nothing.
+pub(super) fn spare_cores(
+    plan: CorePlan,
+    cores: &Cores,
+    host: &HostCpus,
+    has_journal: impl Fn(ShardId) -> bool,
+) -> Result<CorePlan, CoreError> {
+    let (usable, count) = (host.usable(cores).len(), plan.shards.len());
+    let most = (usable - usable.div_ceil(SHARDS_PER_SPARE_CORE + 1)).max(1);
+    // Isolated cores are meant for shards, and the kernel would move no chore there.
+    let is_isolated = plan.shards.iter().flatten().any(|core| host.topology.isolated.contains(core));
+    let is_chosen = cores.shards.is_some() || cores.shard_count.is_some() || is_isolated;
+    if is_chosen || count <= most || has_journal(ShardId(count as u16 - 1)) {
+        return Ok(plan);
+    }
+    CorePlan::resolve(&Cores { shard_count: Some(most as u32), ..cores.clone() }, host)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -71,6 +92,24 @@ mod tests {
             assert!(fits(count), "{count} shards in {mib} MiB");
             assert_eq!(count == 127, fits(127), "a node that fits keeps its shards, at {mib} MiB");
         }
+    }
+
+    #[test]
+    fn a_new_node_spares_cores_and_no_node_changes_its_shards_at_a_restart() {
+        let shards = |cores: &Cores, host, journals: usize| {
+            let host = HostCpus::of(host);
+            let plan = CorePlan::resolve(cores, &host).unwrap();
+            spare_cores(plan, cores, &host, |shard| usize::from(shard.0) < journals).unwrap().shards.len()
+        };
+        let auto = Cores::default();
+        assert_eq!([1, 2, 9, 10, 16, 32, 64].map(|host| shards(&auto, host, 0)), [1, 1, 8, 8, 14, 28, 56]);
+        for host in 2..200 {
+            for journals in [usize::from(host) - 1, shards(&auto, host, 0)] {
+                assert_eq!(shards(&auto, host, journals), journals);
+            }
+        }
+        assert_eq!(shards(&Cores::pinned(0, 1..32), 32, 0), 31);
+        assert_eq!(shards(&Cores { shard_count: Some(31), ..auto }, 32, 0), 31);
     }
 
     #[test]

@@ -83,6 +83,7 @@ pub(super) fn shard_setups(
         ..LinkConfig::default()
     };
     let spin = match config.cores.spin {
+        _ if config.cores.poll_shards => Spin::ENDLESS,
         None => Spin::Auto,
         Some(time) => Spin::Micros(u32::try_from(time.as_micros()).unwrap_or(u32::MAX)),
     };

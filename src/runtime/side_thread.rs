@@ -7,7 +7,7 @@ use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
 use tokio::sync::mpsc;
 
 use super::core_mask::CoreMask;
-use crate::config::CorePlan;
+use crate::config::CoreId;
 
 /// The shards' answers, each with the number of its shard.
 pub(super) type AnswerInbox = mpsc::UnboundedReceiver<(usize, Token, Answer)>;
@@ -20,13 +20,17 @@ pub(super) fn enter(gates: &[Gate]) -> (Vec<Visitor>, AnswerInbox) {
 }
 
 /// Starts a thread that yields to the shards, as do the threads that it starts.
-pub(super) fn spawn(name: &str, plan: &CorePlan, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+pub(super) fn spawn(
+    name: &str,
+    cores: &[CoreId],
+    run: impl FnOnce() + Send + 'static,
+) -> std::io::Result<()> {
     let run = move || {
         // Where this is not allowed, the thread only competes with the shards.
         _ = rustix::process::nice(10);
         run();
     };
-    CoreMask::for_helpers(&plan.shards).without(&plan.control).spawn(name, run).map(drop)
+    CoreMask::of(cores).spawn(name, run).map(drop)
 }
 
 struct ShardAnswerSender(usize, mpsc::UnboundedSender<(usize, Token, Answer)>);

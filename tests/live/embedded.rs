@@ -38,6 +38,23 @@ impl Drop for Broker {
 }
 
 #[test]
+fn a_polling_thread_reads_its_orders_back() {
+    let cores = rustix::thread::sched_getaffinity(None).unwrap();
+    let Some(core) = (0..rustix::thread::CpuSet::MAX_CPU).filter(|core| cores.is_set(*core)).nth(1) else {
+        return std::io::stderr().write_all(b"SKIPPED, the example `polling` needs two cores\n").unwrap();
+    };
+    let home = Home::new("polling");
+    assert!(
+        Command::new(example("polling"))
+            .arg(core.to_string())
+            .current_dir(&home.root)
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+#[test]
 fn a_broker_with_an_engine_inside_loses_nothing_when_one_of_three_dies() {
     const RECORDS: &str = "30000";
     let (binary, home, port) = (example("broker"), Home::new("broker"), free_ports(6).to_string());

@@ -7,6 +7,8 @@ use std::io::Write as _;
 use std::process::Command;
 use std::time::Duration;
 
+use highwater::api::Compression;
+use highwater::config::CoreId;
 use highwater::{Caller, Config, Core, Cores, Engine, Group, Partition, Record, Remote, Resident, Topic};
 use rustix::process::{Pid, getpid};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -17,10 +19,11 @@ use crate::node::{Home, wait_for};
 const IS_ALONE: &str = "LIVE_TEST_IS_ALONE";
 
 /// The threads that an engine has after [`start`] and [`use_handles`].
-const EXPECTED: [&str; 9] = [
+const EXPECTED: [&str; 10] = [
     "bucket",
     "control",
     "engine-alarm",
+    "engine-batches",
     "engine-client",
     "engine-saves",
     "hw-raft-log",
@@ -31,6 +34,20 @@ const EXPECTED: [&str; 9] = [
 
 /// The threads that have done work by then, so they have had the time to move.
 const SETTLED: [&str; 3] = ["engine-client", "hw-raft-log", "hw-store"];
+
+/// Whether the calling test has its process to itself. If not, this runs the test again in such a process.
+pub fn is_alone() -> bool {
+    if std::env::var_os(IS_ALONE).is_some() {
+        return true;
+    }
+    let (mut alone, test) = (Command::new(std::env::current_exe().unwrap()), std::thread::current());
+    let output =
+        alone.args(["--exact", "--nocapture", test.name().unwrap()]).env(IS_ALONE, "1").output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    println!("{said}");
+    assert!(output.status.success() && said.contains(" 1 passed"));
+    false
+}
 
 /// A process before its engine starts.
 struct Program {
@@ -50,15 +67,10 @@ impl Program {
             let line = format!("SKIPPED, {name} needs two cores\n");
             return std::io::stderr().write_all(line.as_bytes()).unwrap();
         };
-        if std::env::var_os(IS_ALONE).is_some() {
+        if is_alone() {
             let run = move || test(&Self { home: Home::new("threads"), first, last, own_threads: threads() });
-            return std::thread::spawn(run).join().unwrap();
+            std::thread::spawn(run).join().unwrap();
         }
-        let mut alone = Command::new(std::env::current_exe().unwrap());
-        let output =
-            alone.args(["--exact", &format!("threads::{name}")]).env(IS_ALONE, "1").output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && said.contains(" 1 passed"), "{said}");
     }
 
     /// Waits until each thread of the engine is in its place. A new thread has the name and the cores of its creator
@@ -99,7 +111,8 @@ impl Program {
         self.assert_places(|name, cores| match name {
             "control" => cores == only(self.first),
             "shard-0" => cores == only(self.last),
-            "bucket" | "mirror" => cores == background,
+            "bucket" | "mirror" | "engine-batches" => cores == background,
+            "file-background" => cores == helpers,
             _ if name.starts_with("file-") => cores == files,
             // The blocking pools of `control` and `bucket` have one name.
             _ if name.starts_with("tokio-") => cores == helpers || cores == background,
@@ -157,10 +170,11 @@ fn start(home: &Home, cores: Cores) -> Engine {
     Engine::start(config.resident(|_| Idle)).unwrap()
 }
 
-/// A lingering record needs `engine-alarm`, and a member of a group needs `engine-client`.
+/// A lingering record needs `engine-alarm`, a compressed one `engine-batches`, and a member of a group `engine-client`.
 fn use_handles(engine: &Engine) -> Group {
     engine.create_topic(Topic::new("t").partitions(1)).wait().unwrap();
-    let producer = engine.producer("t").linger(Duration::from_millis(1)).open().unwrap();
+    let producer =
+        engine.producer("t").linger(Duration::from_millis(1)).compression(Compression::Lz4).open().unwrap();
     producer.publish(Record::new("a")).wait().unwrap();
     let mut group = engine.group("g", "t").join().unwrap();
     group.next().wait().unwrap();
@@ -208,5 +222,27 @@ fn a_shard_is_pinned_outside_the_cores_of_the_main_thread() {
         let engine = start(&program.home, Cores::pinned(program.first, [program.last]));
         let _group = use_handles(&engine);
         program.assert_pinned();
+    });
+}
+
+#[test]
+fn no_thread_runs_on_the_cores_of_the_program() {
+    Program::run("no_thread_runs_on_the_cores_of_the_program", |program| {
+        let engine = start(&program.home, Cores { program: Some(vec![CoreId(program.last)]), ..unpinned() });
+        pin_to(program.last);
+        let _group = use_handles(&engine);
+        program.assert_places(|_, cores| !cores.is_set(program.last.into()));
+    });
+}
+
+#[test]
+fn the_client_thread_has_its_core_to_itself() {
+    Program::run("the_client_thread_has_its_core_to_itself", |program| {
+        let engine = start(&program.home, Cores { client: Some(CoreId(program.last)), ..unpinned() });
+        let _group = use_handles(&engine);
+        program.assert_places(|name, cores| match name {
+            "engine-client" => cores == only(program.last),
+            _ => !cores.is_set(program.last.into()),
+        });
     });
 }

@@ -1,6 +1,8 @@
 //! Writes a record batch in one pass: each record is encoded directly into the batch's buffer, and the header is
 //! filled in at the end.
 
+use std::ops::Range;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::rebuild::set_crc;
@@ -68,6 +70,19 @@ impl BatchWriter {
         value: Option<&[u8]>,
         headers: &[(&[u8], Option<&[u8]>)],
     ) {
+        self.push_with(timestamp_ms, key, nullable_bytes(value), |out| put_nullable(out, value), headers);
+    }
+
+    /// `put_value` writes the value with its length, in `value_bytes` bytes.
+    #[inline(always)]
+    fn push_with(
+        &mut self,
+        timestamp_ms: i64,
+        key: Option<&[u8]>,
+        value_bytes: usize,
+        put_value: impl FnOnce(&mut BytesMut),
+        headers: &[(&[u8], Option<&[u8]>)],
+    ) {
         let (base_ms, max_ms) = self.timestamps_ms.unwrap_or((timestamp_ms, timestamp_ms));
         self.timestamps_ms = Some((base_ms, max_ms.max(timestamp_ms)));
         let (time, offset) = (timestamp_ms.wrapping_sub(base_ms), i64::from(self.records));
@@ -77,7 +92,7 @@ impl BatchWriter {
             + varint_bytes(time)
             + varint_bytes(offset)
             + nullable_bytes(key)
-            + nullable_bytes(value)
+            + value_bytes
             + varint_bytes(headers.len() as i64)
             + of_headers;
         let out = &mut self.bytes;
@@ -87,7 +102,7 @@ impl BatchWriter {
         put_varint(out, time);
         put_varint(out, offset);
         put_nullable(out, key);
-        put_nullable(out, value);
+        put_value(out);
         put_varint(out, headers.len() as i64);
         for (key, value) in headers {
             put_nullable(out, Some(key));
@@ -134,20 +149,71 @@ impl BatchWriter {
     /// Like [`Self::finish`], but compresses the records if this build has the codec and that makes them smaller.
     #[doc(hidden)]
     pub fn finish_with(mut self, codec: Compression, producer: Option<BatchProducer>) -> Bytes {
+        let attributes = self.compress(codec);
+        self.finish(attributes, producer)
+    }
+
+    /// Does the first half of [`Self::finish_with`]. Only [`Self::finish`] may follow, with these attributes.
+    #[doc(hidden)]
+    pub fn compress(&mut self, codec: Compression) -> Attributes {
         let mut packed = Vec::new();
         if codec == Compression::None
             || super::codec::compress(codec, self.body(), &mut packed).is_err()
             || packed.len() >= self.body().len()
         {
-            return self.finish(Attributes::default(), producer);
+            return Attributes::default();
         }
         self.set_body(self.records, &packed);
-        self.finish(Attributes(codec as u16), producer)
+        Attributes(codec as u16)
     }
 
     /// Sets the batch's base and max timestamps, which are otherwise derived from the records.
     pub fn set_timestamp(&mut self, timestamp_ms: i64) {
         self.timestamps_ms = Some((timestamp_ms, timestamp_ms));
+    }
+}
+
+/// For a producer that manages the memory of its batches, and lets a program write values in place.
+#[doc(hidden)]
+impl BatchWriter {
+    /// Adds a record whose value is `len` zeros. Returns where the value is in [`Self::buffer`].
+    pub fn push_blank(
+        &mut self,
+        timestamp_ms: i64,
+        key: Option<&[u8]>,
+        len: usize,
+        headers: &[(&[u8], Option<&[u8]>)],
+    ) -> Range<usize> {
+        let mut start = 0;
+        let put_value = |out: &mut BytesMut| {
+            put_varint(out, len as i64);
+            start = out.len();
+            out.put_bytes(0, len);
+        };
+        self.push_with(timestamp_ms, key, varint_bytes(len as i64) + len, put_value, headers);
+        start..start + len
+    }
+
+    #[inline]
+    pub fn buffer(&mut self) -> &mut BytesMut {
+        &mut self.bytes
+    }
+
+    /// Splits the unused memory off, as a writer of the next records that has no header.
+    pub fn split_rest(&mut self) -> Self {
+        Self { bytes: self.bytes.split_off(self.bytes.len()), ..*self }
+    }
+
+    /// Whether `rest` is from [`Self::split_rest`] of this batch, which has not changed since.
+    pub fn is_continued_by(&self, rest: &Self) -> bool {
+        self.bytes.as_ptr_range().end == rest.bytes.as_ptr()
+    }
+
+    /// Takes over the records of `rest` without a copy.
+    pub fn join(&mut self, rest: Self) {
+        assert!(self.is_continued_by(&rest), "the records were numbered for another place");
+        (self.timestamps_ms, self.records) = (rest.timestamps_ms, rest.records);
+        self.bytes.unsplit(rest.bytes);
     }
 }
 

@@ -18,8 +18,9 @@ use std::time::Duration;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use super::file_cores::FileCores;
 use super::handover::{ToDriver, ToShard};
-use super::lifecycle::{ExitReporter, file_cores};
+use super::lifecycle::ExitReporter;
 pub use super::lifecycle::{ShardExit, StartError};
 use super::mailbox::{Doorbell, Full, Receiver, Sender, mailbox};
 use super::outside::Gate;
@@ -338,7 +339,7 @@ pub fn start_with<M: Machine + 'static>(
             spare_core,
             kernel_use: setup.kernel_use,
             backend,
-            file_cores: setup.core.map(|own| file_cores(own, &pinned)),
+            file_cores: FileCores::of_shard(setup.core, &pinned, setup.spin == Spin::ENDLESS),
             exit: ExitReporter::new(
                 setup.shard,
                 exits_sender.clone(),

@@ -182,13 +182,3 @@ pub(super) fn pin(shard: ShardId, core: usize) -> Result<(), StartError> {
     let allowed = (0..CpuSet::MAX_CPU).filter(|&c| allowed.is_set(c)).collect();
     Err(StartError::CoreNotAllowed { shard, core, allowed })
 }
-
-/// Returns the cores for the file threads of the shard on core `own`: that core, and those of the calling thread to
-/// which no shard is `pinned`. So one shard's files never take time from another shard.
-pub(super) fn file_cores(own: usize, pinned: &[usize]) -> CpuSet {
-    let mut cores = rustix::thread::sched_getaffinity(None).unwrap_or_else(|_| CpuSet::new());
-    for &core in pinned.iter().filter(|&&core| core < CpuSet::MAX_CPU) {
-        if core == own { cores.set(core) } else { cores.unset(core) }
-    }
-    cores
-}

@@ -9,6 +9,8 @@ mod bell_under_loom;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod boot;
 pub mod clock;
+#[doc(hidden)]
+pub mod file_cores;
 #[cfg(feature = "glommio")]
 pub mod glommio;
 #[cfg_attr(not(internals), doc(hidden))]
@@ -20,6 +22,10 @@ mod lifecycle;
 pub mod mailbox;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod outside;
+#[doc(hidden)]
+pub mod passing;
+#[cfg(test)]
+mod passing_under_loom;
 mod permits;
 #[doc(hidden)]
 pub mod room;
@@ -28,8 +34,10 @@ pub mod tls;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod uring;
 
-/// The atomics that `bell.rs` uses. The loom test compiles `bell.rs` a second time, with a `sync` module that holds
-/// loom's atomics.
+/// What `bell.rs` and `passing.rs` share between threads. The loom tests compile those files a second time, with a
+/// `sync` module of their own.
 mod sync {
     pub use std::sync::atomic::{AtomicBool, Ordering, fence};
+
+    pub use crossbeam_queue::{ArrayQueue, SegQueue};
 }

@@ -10,11 +10,11 @@ use std::cell::Cell;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::task::Waker;
 use std::thread::ThreadId;
 
-use crossbeam_queue::SegQueue;
-
 use super::mailbox::Doorbell;
+use super::passing::SpillQueue;
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, ReplyTo, ShardMail, Token};
 use crate::observation::Observation;
@@ -49,6 +49,8 @@ pub(super) type OnObserved = Box<dyn FnOnce(Observation) + Send>;
 enum GateMessage {
     Enter(ConnId, Arc<dyn Answers>),
     Op(ConnId, Token, PartitionId, Op),
+    Committed(ConnId, Token, PartitionId, Op),
+    Wake(Waker),
     Leave(ConnId),
     Observe(OnObserved),
     Knock,
@@ -66,7 +68,7 @@ pub(super) enum FromOutside {
 }
 
 struct GateShared {
-    messages: SegQueue<GateMessage>,
+    messages: SpillQueue<GateMessage>,
     doorbell: Arc<Doorbell>,
     last: AtomicU64,
     has_ended: AtomicBool,
@@ -89,7 +91,7 @@ impl fmt::Debug for Gate {
 impl Gate {
     pub(super) fn new(doorbell: &Arc<Doorbell>) -> Self {
         Self(Arc::new(GateShared {
-            messages: SegQueue::new(),
+            messages: SpillQueue::new(MESSAGES_PER_TURN),
             doorbell: Arc::clone(doorbell),
             last: AtomicU64::new(0),
             has_ended: AtomicBool::new(false),
@@ -102,7 +104,11 @@ impl Gate {
     pub fn enter(&self, answers: Arc<dyn Answers>) -> Visitor {
         let conn = ConnId(self.0.last.fetch_add(1, Ordering::Relaxed));
         let mut callbacks = self.0.callbacks.lock().unwrap_or_else(PoisonError::into_inner);
-        callbacks.retain(|known| known.strong_count() > 0);
+        if callbacks.len() == callbacks.capacity() {
+            callbacks.retain(|known| known.strong_count() > 0);
+            let alive = callbacks.len();
+            callbacks.reserve(alive);
+        }
         callbacks.push(Arc::downgrade(&answers));
         drop(callbacks);
         let visitor = Visitor { gate: self.clone(), conn, answers: Arc::clone(&answers) };
@@ -122,6 +128,16 @@ impl Gate {
     /// called if the shard has ended.
     pub fn observe(&self, reply: impl FnOnce(Observation) + Send + 'static) {
         self.0.messages.push(GateMessage::Observe(Box::new(reply)));
+        self.0.doorbell.ring();
+    }
+
+    /// Has the shard call `waker`, so that the shard makes the system call which that may need.
+    #[doc(hidden)]
+    pub fn relay(&self, waker: Waker) {
+        if self.0.has_ended.load(Ordering::SeqCst) {
+            return waker.wake();
+        }
+        self.0.messages.push(GateMessage::Wake(waker));
         self.0.doorbell.ring();
     }
 
@@ -164,6 +180,12 @@ impl Visitor {
     /// Sends an operation to the shard. The answer comes with the same `token`.
     pub fn submit(&self, token: Token, partition: PartitionId, op: Op) {
         self.send(GateMessage::Op(self.conn, token, partition, op));
+    }
+
+    /// Like [`Self::submit`] with [`Op::Committed`], whose box the shard allocates.
+    #[doc(hidden)]
+    pub fn submit_committed(&self, token: Token, partition: PartitionId, op: Op) {
+        self.send(GateMessage::Committed(self.conn, token, partition, op));
     }
 
     fn send(&self, message: GateMessage) {
@@ -210,6 +232,10 @@ impl GateReceiver {
     /// Returns the next input from another thread. An in-process client's operation appears as a message from the
     /// reserved shard id [`OUTSIDE`].
     fn next(&mut self) -> Option<FromOutside> {
+        let mail = |conn, token, partition, op| {
+            let reply_to = ReplyTo { shard: OUTSIDE, conn, token };
+            Some(FromOutside::Mail(ShardMail::Op { reply_to, partition, op }))
+        };
         loop {
             match self.gate.0.messages.pop()? {
                 GateMessage::Enter(conn, answers) => {
@@ -221,9 +247,10 @@ impl GateReceiver {
                 GateMessage::Observe(reply) => return Some(FromOutside::Observe(reply)),
                 GateMessage::Knock => return Some(FromOutside::Knock),
                 GateMessage::Cancel => return Some(FromOutside::Cancel),
-                GateMessage::Op(conn, token, partition, op) => {
-                    let reply_to = ReplyTo { shard: OUTSIDE, conn, token };
-                    return Some(FromOutside::Mail(ShardMail::Op { reply_to, partition, op }));
+                GateMessage::Op(conn, token, partition, op) => return mail(conn, token, partition, op),
+                GateMessage::Wake(waker) => waker.wake(),
+                GateMessage::Committed(conn, token, partition, op) => {
+                    return mail(conn, token, partition, Op::Committed(Box::new(op)));
                 }
             }
         }

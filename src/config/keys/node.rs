@@ -21,6 +21,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         |c| c.cores.shard_count,
         [
             "How many shards, when cores.shards does not name them. `auto`: one per core, as far as memory and open files allow.",
+            "A new node leaves one core in nine to the control thread and to background work.",
         ]
     ),
     key!(
@@ -75,6 +76,35 @@ pub(super) const KEYS: &[ConfigKey] = &[
         [
             "Shards that only one topic or partition uses, counted from 0, such as [\"orders=2-3\", \"quotes:0=4\"].",
         ]
+    ),
+    key!(
+        "cores.program",
+        Or("none", CoreList),
+        |c| c.cores.program,
+        [
+            "Cores on which the node runs no thread, such as [4, 5], for the threads of a program that embeds it.",
+        ]
+    ),
+    key!(
+        "cores.client",
+        Or("auto", OneCore),
+        |c| c.cores.client,
+        [
+            "The core of the thread through which an embedding program reaches other nodes. `auto`: it runs beside the",
+            "other helper threads.",
+        ]
+    ),
+    key!(
+        "cores.poll_shards",
+        BoolShape,
+        |c| c.cores.poll_shards,
+        ["Whether shards poll without end instead of sleeping. Each then keeps a core busy.",]
+    ),
+    key!(
+        "cores.poll_client",
+        BoolShape,
+        |c| c.cores.poll_client,
+        ["Whether the thread through which an embedding program reaches other nodes polls without end.",]
     ),
     key!(
         "storage.data_dir",

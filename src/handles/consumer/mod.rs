@@ -1,5 +1,6 @@
 //! An in-process consumer that reads all partitions of a topic concurrently.
 
+mod image_changes;
 mod offsets;
 mod position;
 mod watches;
@@ -19,10 +20,12 @@ use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadEnds, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers as _;
 
+use self::image_changes::ImageChanges;
 pub(super) use self::position::Origin;
 pub use self::position::Start;
 use self::position::{Need, Position};
 use self::watches::{Watches, read_op};
+use super::errands::{TryCall, slots_for};
 use super::handle_env::HandleEnv;
 use super::inbox::{InboxOwner, ResponseInbox};
 use super::link::leadership;
@@ -55,6 +58,7 @@ pub struct ConsumerBuilder {
     topic: String,
     start: Start,
     ahead_bytes: usize,
+    records_max: Option<usize>,
     partitions: Option<Vec<u32>>,
     more: Vec<String>,
     rights: HandleRights,
@@ -68,6 +72,7 @@ impl ConsumerBuilder {
             topic: topic.to_owned(),
             start: Start::Latest,
             ahead_bytes: 32 << 20,
+            records_max: None,
             partitions: None,
             more: Vec::new(),
             rights: HandleRights::ALL,
@@ -88,6 +93,13 @@ impl ConsumerBuilder {
     /// but at least 16 KiB and at most 8 MiB.
     pub fn ahead_bytes(mut self, bytes: usize) -> Self {
         self.ahead_bytes = bytes;
+        self
+    }
+
+    /// Returns at most `count` records at a time, but at least one. That bounds the work of one turn of a polling
+    /// loop. By default, a call returns a whole read, which can have megabytes.
+    pub fn records_max(mut self, count: usize) -> Self {
+        self.records_max = Some(count.max(1));
         self
     }
 
@@ -175,15 +187,15 @@ impl ConsumerBuilder {
         if self.env.has_stopped() {
             return Err(Error::stopped());
         }
-        let image_changed = image_changed(&self.env);
+        let signal = Arc::new(ReaderWaker(AtomicWaker::new()));
+        let image_changes = ImageChanges::new(&self.env, Arc::clone(&signal) as _);
         let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
         let count = topic.partitions.len();
-        let signal = Arc::new(ReaderWaker(AtomicWaker::new()));
         let owner: Weak<dyn InboxOwner> = Arc::downgrade(&(Arc::clone(&signal) as Arc<dyn InboxOwner>));
-        let inbox = ResponseInbox::new(owner);
+        let inbox = ResponseInbox::new(owner, slots_for(count));
         let mut consumer = Consumer {
-            image_changed,
+            image_changes,
             topic: Arc::clone(&topic.name),
             more: VecDeque::new(),
             paused: BTreeSet::new(),
@@ -199,6 +211,7 @@ impl ConsumerBuilder {
             ready: VecDeque::new(),
             rewound: None,
             ahead_bytes: self.ahead_bytes,
+            records_max: self.records_max,
             start_of_new,
             env: self.env,
         };
@@ -206,15 +219,6 @@ impl ConsumerBuilder {
         (0..).take(count).for_each(|partition| consumer.ask(partition));
         Ok(consumer)
     }
-}
-
-/// Resolves to `true` when the metadata has changed, and to `false` when the engine has stopped.
-type ImageChangedFuture = Pin<Box<dyn Future<Output = bool> + Send + Sync>>;
-
-fn image_changed(env: &HandleEnv) -> ImageChangedFuture {
-    let mut images = env.images.clone();
-    images.mark_unchanged();
-    Box::pin(async move { images.changed().await.is_ok() })
 }
 
 /// Wakes the task or thread that waits for records.
@@ -304,6 +308,9 @@ struct Ready {
 ///
 /// If records are deleted before they are read, the consumer skips to the oldest retained record. If an election loses
 /// records that it has read, it gives one error of the kind [`ErrorKind::Truncated`], and goes back.
+///
+/// A consumer cannot read a batch of more than 128 MiB from another node. It has one connection to each other node
+/// that leads some of its partitions. Compressed batches are unpacked on the thread that reads.
 pub struct Consumer {
     env: Arc<HandleEnv>,
     pub(super) topic: Arc<str>,
@@ -312,7 +319,7 @@ pub struct Consumer {
     /// Whether this topic is looked at before those.
     is_first: bool,
     paused: BTreeSet<u32>,
-    image_changed: ImageChangedFuture,
+    image_changes: ImageChanges,
     pub(super) routes: LeaderRoutes,
     watches: Watches,
     inbox: Arc<ResponseInbox>,
@@ -326,6 +333,7 @@ pub struct Consumer {
     ended: Option<Error>,
     has_reported_end: bool,
     ahead_bytes: usize,
+    records_max: Option<usize>,
     /// Where to start reading a partition that is added to the topic, if at all.
     start_of_new: Option<Start>,
 }
@@ -344,7 +352,10 @@ impl Consumer {
     }
 
     /// Returns records that are ready, or `None` instead of waiting.
+    ///
+    /// For batches that are not compressed, this suits [a thread that polls](crate::Producer#a-thread-that-polls).
     pub fn try_recv(&mut self) -> Option<Result<Records>> {
+        let _call = TryCall::begin();
         self.next().wait_for(Duration::ZERO)
     }
 
@@ -535,15 +546,7 @@ impl Consumer {
     fn poll_own(&mut self, cx: &mut Context<'_>) -> Poll<Result<Records>> {
         self.advance(cx, |_| true);
         let first = self.ready.iter().position(|ready| !self.paused.contains(&ready.partition));
-        let ready = first.and_then(|at| self.ready.remove(at));
-        if let Some(Ready { partition, outcome, rewound_to }) = &ready {
-            self.rewound = rewound_to.map(|offset| (*partition, offset.0));
-            let reader = &mut self.partitions[*partition as usize];
-            reader.reads_ahead -= 1;
-            reader.bytes_ahead -= outcome.as_ref().map_or(0, Records::bytes);
-            // The next ones are on their way while the program looks at these.
-            self.ask(*partition);
-        }
+        let ready = first.map(|at| self.take_ready(at));
         self.watches.flush();
         match (ready, &self.ended) {
             (Some(ready), _) => Poll::Ready(ready.outcome),
@@ -558,6 +561,26 @@ impl Consumer {
         }
     }
 
+    /// Takes one of `ready`, or as much of it as the program wants at a time.
+    fn take_ready(&mut self, at: usize) -> Ready {
+        let Ready { partition, ref mut outcome, rewound_to } = self.ready[at];
+        let reader = &mut self.partitions[partition as usize];
+        let part = self.records_max.and_then(|count| outcome.as_mut().ok()?.split_first(count));
+        let is_whole = part.is_none();
+        let ready = match part {
+            Some(part) => Ready { partition, outcome: Ok(part), rewound_to },
+            None => self.ready.remove(at).expect("it was found there"),
+        };
+        self.rewound = rewound_to.map(|offset| (partition, offset.0));
+        reader.bytes_ahead -= ready.outcome.as_ref().map_or(0, Records::bytes);
+        if is_whole {
+            reader.reads_ahead -= 1;
+            // The next ones are on their way while the program looks at these.
+            self.ask(partition);
+        }
+        ready
+    }
+
     /// Takes in what has happened, and sends the requests of the partitions that `may_ask`.
     fn advance(&mut self, cx: &mut Context<'_>, may_ask: fn(&PartitionReader) -> bool) {
         self.signal.0.register(cx.waker());
@@ -567,9 +590,9 @@ impl Consumer {
         }
         while self.ended.is_none()
             && !has_stopped
-            && let Poll::Ready(is_running) = self.image_changed.as_mut().poll(cx)
+            && let Poll::Ready(is_running) = self.image_changes.poll(&self.env)
         {
-            (self.image_changed, has_stopped) = (image_changed(&self.env), !is_running);
+            has_stopped = !is_running;
             self.on_image();
         }
         if has_stopped {
@@ -619,7 +642,8 @@ impl Consumer {
             Need::EpochEnd(epoch) => submit(Op::EpochEnd { current_epoch, epoch }),
             Need::Batch(offset) => {
                 let bytes_max = if reader.position.offset().is_some() { bytes_max } else { 1 };
-                submit(read_op(PartitionRead { index, current_epoch, offset, bytes_max }, false))
+                let read = PartitionRead { index, current_epoch, offset, bytes_max };
+                submit(Op::Committed(Box::new(read_op(read, false))))
             }
             Need::Records(offset) => self.watches.watch(
                 &image,
@@ -687,10 +711,11 @@ impl Consumer {
         }
     }
 
-    fn on_read(&mut self, partition: u32, leader: LeaderEpoch, read: ReadOut) {
+    fn on_read(&mut self, partition: u32, leader: LeaderEpoch, mut read: ReadOut) {
         let reader = &mut self.partitions[partition as usize];
         let offset = reader.position.offset().expect("records are read at an offset");
-        let outcome = Records::new(&self.topic, partition, offset, read);
+        let outcome = Records::drain(&self.topic, partition, offset, &mut read);
+        self.inbox.give_back(read.records);
         match &outcome {
             Ok(records) => reader.position.on_read(leader, records.next, &records.epochs),
             Err(_) => reader.wait = Wait::Seek,

@@ -9,6 +9,7 @@
 )]
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -17,11 +18,12 @@ use highwater_shards::mail::{Answer, Op, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers;
 use litemap::LiteMap;
 
+use crate::errands::{Errands, Runner, slots_for};
 use crate::handle_env::HandleEnv;
 use crate::inbox::InboxOwner;
-use crate::link::requests::{KafkaCalls, PartitionRead};
+use crate::link::requests::{KafkaCalls, PartitionRead, TopicCalls};
 use crate::metadata::image::{Image, Topic};
-use crate::world::LocalShards;
+use crate::world::{Helper, LocalShards};
 
 /// How long a node keeps a fetch of idle partitions.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
@@ -30,12 +32,14 @@ pub(super) struct Watches {
     env: Arc<HandleEnv>,
     inbox: Arc<dyn Answers>,
     local: Arc<LocalWatches>,
-    fetchers: LiteMap<NodeId, Arc<Fetcher>>,
+    /// The newest read of each partition of this node.
+    local_reads: BTreeMap<PartitionIndex, LocalRead>,
+    fetchers: LiteMap<NodeId, Arc<Errands<Arc<Fetcher>>>>,
 }
 
-/// Returns a read of committed transactions, which waits for records if `watches`.
+/// Returns a read, which waits for records if `watches`.
 pub(super) fn read_op(read: PartitionRead, watches: bool) -> Op {
-    Op::Committed(Box::new(Op::Read {
+    Op::Read {
         from_follower: false,
         nearer: Vec::new(),
         current_epoch: read.current_epoch,
@@ -43,7 +47,7 @@ pub(super) fn read_op(read: PartitionRead, watches: bool) -> Op {
         bytes_max: read.bytes_max,
         first_batch_whole: true,
         watch_below_bytes: watches.into(),
-    }))
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -60,7 +64,7 @@ impl Watches {
             })),
             reads: Mutex::default(),
         });
-        Self { env: Arc::clone(env), inbox, local, fetchers: LiteMap::new() }
+        Self { env: Arc::clone(env), inbox, local, local_reads: BTreeMap::new(), fetchers: LiteMap::new() }
     }
 
     /// Returns whether an answer will come. The low half of `token` is the partition's index. Call [`Self::flush`] later.
@@ -74,56 +78,69 @@ impl Watches {
     ) -> bool {
         if node != self.env.node {
             let open = || {
-                let (calls, inbox) = (KafkaCalls::new(&self.env, node, topic), Arc::clone(&self.inbox));
-                Arc::new(Fetcher { calls, inbox, state: Mutex::default() })
+                let calls = KafkaCalls::new(
+                    &TopicCalls::new(&self.env, &topic.name, topic.id),
+                    self.env.connection(node),
+                );
+                let fetcher = Fetcher {
+                    calls,
+                    inbox: Arc::clone(&self.inbox),
+                    state: Mutex::default(),
+                    is_due: false.into(),
+                };
+                Errands::new(
+                    &self.env.world,
+                    Helper::Client,
+                    slots_for(topic.partitions.len()),
+                    Arc::new(fetcher),
+                )
             };
-            let mut state = lock(&self.fetchers.entry(node).or_insert_with(open).state);
-            state.last += 1;
-            let wanted = WantedRead { token, read, number: state.last };
-            state.wanted.insert(read.index, wanted);
+            let fetcher = self.fetchers.entry(node).or_insert_with(open);
+            fetcher.run_or_send(FetcherErrand::Want(token, read));
+            fetcher.runner.is_due.store(true, Ordering::Release);
             return true;
         }
         let partition = topic.partition_id(read.index);
         let Some(shard) = image.local_shard(partition) else { return false };
-        lock(&self.local.reads).insert(read.index, LocalRead { token, read, shard, partition });
-        self.local.shards.submit(shard, token, partition, read_op(read, true));
+        let local_read = LocalRead { token, read, shard, partition };
+        self.local_reads.insert(read.index, local_read);
+        if let Ok(mut reads) = self.local.reads.try_lock() {
+            reads.insert(read.index, local_read);
+        }
+        self.local.submit(&local_read);
         true
     }
 
     /// `is_replaced` says that the node no longer leads the partition, and so may be silent.
     pub fn cancel(&mut self, node: NodeId, index: PartitionIndex, is_replaced: bool) {
-        let Some(fetcher) = self.fetchers.get(&node) else { return self.local.cancel(index) };
-        let mut state = lock(&fetcher.state);
-        state.wanted.remove(&index);
-        if is_replaced && state.wanted.is_empty() {
-            drop(state);
-            self.fetchers.remove(&node).into_iter().for_each(|fetcher| fetcher.calls.connection.abort());
+        match self.fetchers.get(&node) {
+            Some(fetcher) => fetcher.run_or_send(FetcherErrand::Cancel { index, is_replaced }),
+            None => self.local_reads.remove(&index).iter().for_each(|read| self.local.cancel(read)),
         }
     }
 
     /// Sends the fetches that are due.
     pub fn flush(&self) {
-        self.fetchers.values().for_each(Fetcher::fetch);
+        for fetcher in self.fetchers.values().filter(|of| of.runner.is_due.swap(false, Ordering::AcqRel)) {
+            fetcher.run_or_send(FetcherErrand::Fetch);
+        }
     }
 }
 
 impl Drop for Watches {
     fn drop(&mut self) {
-        let indexes = Vec::from_iter(lock(&self.local.reads).keys().copied());
-        indexes.into_iter().for_each(|index| self.local.cancel(index));
-        for fetcher in self.fetchers.values() {
-            lock(&fetcher.state).wanted.clear();
-            fetcher.calls.connection.abort();
-        }
+        self.local_reads.values().for_each(|read| self.local.cancel(read));
+        self.fetchers.values().for_each(|fetcher| fetcher.run_or_send(FetcherErrand::Close));
     }
 }
 
 struct LocalWatches {
     shards: Box<dyn LocalShards>,
-    /// The newest read of each partition.
+    /// A copy of `Watches::local_reads`, without those that have found it locked.
     reads: Mutex<BTreeMap<PartitionIndex, LocalRead>>,
 }
 
+#[derive(Clone, Copy)]
 struct LocalRead {
     token: Token,
     read: PartitionRead,
@@ -132,20 +149,20 @@ struct LocalRead {
 }
 
 impl LocalWatches {
-    fn cancel(&self, index: PartitionIndex) {
-        let cancelled = lock(&self.reads).remove(&index);
-        cancelled
-            .into_iter()
-            .for_each(|of| self.shards.submit(of.shard, of.token, of.partition, Op::Unwatch));
+    fn submit(&self, of: &LocalRead) {
+        self.shards.submit_committed(of.shard, of.token, of.partition, read_op(of.read, true));
+    }
+
+    fn cancel(&self, of: &LocalRead) {
+        lock(&self.reads).remove(&of.read.index);
+        self.shards.submit(of.shard, of.token, of.partition, Op::Unwatch);
     }
 
     /// Returns `false` if the consumer has to read again itself.
     fn read_again(&self, token: Token) -> bool {
         let Ok(reads) = self.reads.try_lock() else { return false };
-        if let Some(of) = reads.get(&PartitionIndex(token.0 as u32)).filter(|of| of.token == token) {
-            self.shards.submit(of.shard, token, of.partition, read_op(of.read, true));
-        }
-        true
+        let read = reads.get(&PartitionIndex(token.0 as u32)).filter(|of| of.token == token);
+        read.inspect(|read| self.submit(read)).is_some()
     }
 }
 
@@ -177,6 +194,41 @@ struct Fetcher {
     calls: KafkaCalls,
     inbox: Arc<dyn Answers>,
     state: Mutex<FetcherState>,
+    /// Whether the consumer has to ask for a fetch.
+    is_due: AtomicBool,
+}
+
+enum FetcherErrand {
+    Want(Token, PartitionRead),
+    Cancel { index: PartitionIndex, is_replaced: bool },
+    Fetch,
+    Close,
+}
+
+impl Runner for Arc<Fetcher> {
+    type Errand = FetcherErrand;
+
+    fn run(&self, errand: FetcherErrand) {
+        match errand {
+            FetcherErrand::Want(token, read) => {
+                let state = &mut *lock(&self.state);
+                state.last += 1;
+                state.wanted.insert(read.index, WantedRead { token, read, number: state.last });
+            }
+            FetcherErrand::Cancel { index, is_replaced } => {
+                let mut state = lock(&self.state);
+                state.wanted.remove(&index);
+                if is_replaced && state.wanted.is_empty() {
+                    self.calls.connection.abort();
+                }
+            }
+            FetcherErrand::Fetch => self.fetch(),
+            FetcherErrand::Close => {
+                lock(&self.state).wanted.clear();
+                self.calls.connection.abort();
+            }
+        }
+    }
 }
 
 #[derive(Default)]
@@ -236,8 +288,9 @@ impl Fetcher {
         drop(state);
         // A consumer that gets answers wants those partitions again, and then has all of them fetched together.
         if answers.is_empty() {
-            self.fetch();
+            return self.fetch();
         }
+        self.is_due.store(true, Ordering::Release);
         answers.into_iter().for_each(|(token, outcome)| self.inbox.on_answer(token, Answer::Read(outcome)));
     }
 }

@@ -23,6 +23,7 @@ pub(super) use self::shared::TransactionInput;
 use self::shared::{COMMIT_TIMEOUT, Member};
 use super::consumer::{Consumer, ConsumerBuilder, Origin, Start};
 use super::coordinator::Coordinator;
+use super::errands::TryCall;
 use super::handle_env::HandleEnv;
 use super::record::{GroupTopic, Records};
 use crate::handle::{Error, ErrorKind, Pending, Reason, Result, until_stopped, wait_on, wait_on_for};
@@ -36,13 +37,21 @@ pub struct GroupBuilder {
     topic: String,
     start: Start,
     poll_interval_max: Option<Duration>,
+    records_max: Option<usize>,
 }
 
 impl GroupBuilder {
     #[doc(hidden)]
     pub fn new(env: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
         let (group, topic) = (group.to_owned(), topic.to_owned());
-        Self { env: Arc::clone(env), group, topic, start: Start::Earliest, poll_interval_max: None }
+        Self {
+            env: Arc::clone(env),
+            group,
+            topic,
+            start: Start::Earliest,
+            poll_interval_max: None,
+            records_max: None,
+        }
     }
 
     /// Sets the start position for partitions without a committed offset. The default is [`Start::Earliest`].
@@ -60,6 +69,12 @@ impl GroupBuilder {
     pub fn max_poll_interval(mut self, time: Duration) -> Self {
         self.poll_interval_max =
             Some(time.clamp(Duration::from_millis(100), Duration::from_secs(u32::MAX.into())));
+        self
+    }
+
+    /// Like [`ConsumerBuilder::records_max`].
+    pub fn records_max(mut self, count: usize) -> Self {
+        self.records_max = Some(count);
         self
     }
 
@@ -88,7 +103,9 @@ impl GroupBuilder {
     }
 
     fn join_loaded(self, first_starts: Vec<Origin>) -> Result<Group> {
-        let consumer = ConsumerBuilder::new(&self.env, &self.topic).open_unassigned()?;
+        let builder = ConsumerBuilder::new(&self.env, &self.topic);
+        let consumer =
+            self.records_max.into_iter().fold(builder, ConsumerBuilder::records_max).open_unassigned()?;
         let attendance = self.poll_interval_max.map(|time| Attendance::new(time, self.env.now()));
         let member = Member::new(&self.env, &self.group, &consumer.topic, consumer.routes.id, attendance)?;
         let member = Arc::new(member);
@@ -114,7 +131,7 @@ pub enum GroupEvent {
     /// These partitions were assigned to this member. Reading resumes at their committed offsets.
     Assigned(Vec<u32>),
     /// These partitions were revoked. Commit their offsets now: the next call to [`Group::next`] releases the
-    /// partitions to other members.
+    /// partitions to other members, as soon as the commits under way have ended.
     Revoked(Vec<u32>),
     /// These partitions were already reassigned, because the coordinator considered this member dead. Their new owners
     /// resume at the last commit, so the records after that commit are processed again. They can include revoked
@@ -156,13 +173,16 @@ impl Group {
 
     /// Returns an event that is ready, or `None` instead of waiting. Like [`Self::next`], it releases revoked partitions.
     pub fn try_recv(&mut self) -> Option<Result<GroupEvent>> {
+        let _call = TryCall::begin();
         self.next().wait_for(Duration::ZERO)
     }
 
     /// Marks these records and all earlier ones of their partition as processed, by committing the offset that follows
     /// them. Commits that wait are merged, and are repeated for up to 30 s.
     ///
-    /// The commit fails unless this member has read the records, and has had their partition ever since.
+    /// The commit fails unless this member has read the records, and has had their partition ever since. So records from
+    /// before a release or a loss cannot be committed even if the partition comes back, since another member may have
+    /// moved the offset meanwhile.
     pub fn commit(&self, processed: &Records) -> Pending<()> {
         let (partition, next) = (processed.partition(), processed.next_offset());
         let begun =
@@ -271,6 +291,9 @@ impl Group {
 
     /// Leaves the group, after the commits and transactions under way. When the result is ready, the coordinator has
     /// freed this member's partitions for the other members.
+    ///
+    /// Leaving commits nothing, so the next owner reads all after your last commit. It fails as
+    /// [`ErrorKind::NotAvailable`] if no coordinator answers within 10 s.
     pub fn leave(self) -> Pending<()> {
         if self.member.env.has_stopped() {
             Pending::ready(Err(Error::stopped()))

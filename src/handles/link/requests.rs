@@ -9,7 +9,7 @@ use bytes::Bytes;
 use highwater_host::NO_SERVICE;
 use highwater_queues::wire::QueueCall;
 use highwater_services::wire::ServiceResponse;
-use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
+use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use highwater_shards::mail::{
     Acks, Answer, Appended, EpochEnd, Locate, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut,
 };
@@ -31,7 +31,6 @@ use crate::kafka::messages::offsets::{
 use crate::kafka::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, TopicProduceData,
 };
-use crate::metadata::image::Topic;
 use crate::record::fetched;
 
 /// The first version of Produce and Fetch that names topics by id, so that a topic that is made again is not mistaken.
@@ -86,27 +85,36 @@ pub struct PartitionRead {
     pub bytes_max: u32,
 }
 
+/// What the requests about one topic to one node share, whichever connection they take.
+#[derive(Clone)]
+pub struct TopicCalls {
+    pub env: Arc<HandleEnv>,
+    name: Arc<str>,
+    pub id: TopicId,
+    /// Whether the node is known to have this topic under its name, and no earlier one.
+    is_known: Arc<AtomicBool>,
+}
+
+impl TopicCalls {
+    pub fn new(env: &Arc<HandleEnv>, name: &Arc<str>, id: TopicId) -> Self {
+        Self { env: Arc::clone(env), name: Arc::clone(name), id, is_known: Arc::default() }
+    }
+}
+
 /// The requests about one topic on one connection. All reads and lookups see only committed transactions.
 #[derive(Clone)]
 pub struct KafkaCalls {
     env: Arc<HandleEnv>,
     topic: Arc<str>,
-    pub topic_id: TopicId,
+    topic_id: TopicId,
     pub connection: PipelinedConnection,
-    /// Whether the node is known to have this topic under its name, and no earlier one.
     knows_topic: Arc<AtomicBool>,
 }
 
 impl KafkaCalls {
-    pub fn new(env: &Arc<HandleEnv>, node: NodeId, topic: &Topic) -> Self {
-        let (name, connection) = (Arc::clone(&topic.name), env.connection(node));
-        Self {
-            env: Arc::clone(env),
-            topic: name,
-            topic_id: topic.id,
-            connection,
-            knows_topic: Arc::default(),
-        }
+    pub fn new(topic: &TopicCalls, connection: PipelinedConnection) -> Self {
+        let TopicCalls { env, name, id, is_known } = topic.clone();
+        Self { env, topic: name, topic_id: id, connection, knows_topic: is_known }
     }
 
     /// Sends an operation that is no append. A read does not wait for records.

@@ -1,13 +1,16 @@
-//! The [`World`] of a real process: one thread for timers, and one for tasks and connections. Each starts when it is
-//! first needed, and ends with the last handle.
+//! The [`World`] of a real process: one thread for timers, one for tasks and connections, and some for batches. Each
+//! starts when it is first needed, and ends with the last handle.
 
-mod timer_thread;
+mod client_thread;
+mod helper_thread;
 
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::net::UnixStream;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use highwater_base::task::spawn_blocking;
 use highwater_shards::ids::{NodeId, PartitionId, ShardId};
@@ -15,13 +18,15 @@ use highwater_shards::mail::{Op, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
 use highwater_shards::time::Instant;
+use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
-use tokio::sync::oneshot;
 
-use self::timer_thread::TimerThread;
+use self::client_thread::ClientThread;
+use self::helper_thread::HelperThread;
 use super::handle_env::Ask;
-use super::world::{LocalShards, Peer, TimerJob, Wire, World};
+use super::pool::NO_DESCRIPTORS;
+use super::world::{Helper, LocalShards, Peer, TimerJob, Wire, World};
 use crate::client::{ConnectionSecurity, KafkaRoute, NodeClient};
 use crate::core_mask::CoreMask;
 use crate::error::{ExitStatus, Failure};
@@ -30,6 +35,25 @@ use crate::metadata::image::Incarnation;
 
 /// How long each step in opening a connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// At most so many threads compress and split batches, and at most one for each of their cores.
+const BATCH_THREADS_MAX: usize = 8;
+
+/// Where the threads of the handles run, and which threads poll without end.
+#[derive(Clone, Copy)]
+pub struct ThreadPlacement {
+    pub helpers: CoreMask,
+    pub background: CoreMask,
+    pub client: CoreMask,
+    pub shards_poll: bool,
+    pub client_polls: bool,
+}
+
+impl Default for ThreadPlacement {
+    fn default() -> Self {
+        let main = CoreMask::of_main_thread();
+        Self { helpers: main, background: main, client: main, shards_poll: false, client_polls: false }
+    }
+}
 
 pub struct Process {
     gates: Vec<Gate>,
@@ -37,10 +61,10 @@ pub struct Process {
     routes: Arc<Ask<NodeId, KafkaRoute>>,
     incarnation: Option<Incarnation>,
     access: ConnectionSecurity,
-    /// Where the threads run.
-    cores: CoreMask,
-    timers: OnceLock<TimerThread>,
-    tasks: OnceLock<Option<TaskThread>>,
+    placement: ThreadPlacement,
+    timers: OnceLock<HelperThread>,
+    tasks: OnceLock<Option<ClientThread>>,
+    batch_threads: Vec<OnceLock<HelperThread>>,
 }
 
 impl Process {
@@ -48,24 +72,25 @@ impl Process {
         gates: Vec<Gate>,
         routes: Ask<NodeId, KafkaRoute>,
         incarnation: Incarnation,
-        cores: CoreMask,
+        placement: ThreadPlacement,
     ) -> Self {
         Self {
             gates,
             routes: Arc::new(routes),
             incarnation: Some(incarnation),
-            cores,
-            ..Self::without_node(ConnectionSecurity::default())
+            ..Self::without_node(ConnectionSecurity::default(), placement)
         }
     }
 
-    pub fn without_node(access: ConnectionSecurity) -> Self {
+    pub fn without_node(access: ConnectionSecurity, placement: ThreadPlacement) -> Self {
+        let batch_threads = placement.background.cores().count().clamp(1, BATCH_THREADS_MAX);
         Self {
             gates: Vec::new(),
             routes: Arc::new(Box::new(|_| Box::pin(async { None }))),
             incarnation: None,
             access,
-            cores: CoreMask::of_main_thread(),
+            placement,
+            batch_threads: (0..batch_threads).map(|_| OnceLock::new()).collect(),
             timers: OnceLock::new(),
             tasks: OnceLock::new(),
         }
@@ -77,19 +102,36 @@ impl Process {
         Arc::new(self)
     }
 
-    /// Starts both threads now, so that no shard has to. Returns whether tasks run.
+    /// Starts the threads for timers and tasks now, so that no shard has to. Returns whether tasks run.
     pub fn start_threads(&self) -> bool {
         self.timers();
         self.tasks().is_some()
     }
 
-    fn timers(&self) -> &TimerThread {
-        self.timers.get_or_init(|| TimerThread::start(self.cores))
+    fn timers(&self) -> &HelperThread {
+        self.timers.get_or_init(|| HelperThread::start("engine-alarm", self.placement.helpers, self.relay()))
     }
 
-    fn tasks(&self) -> Option<&TaskThread> {
+    fn batch_thread(&self, number: usize) -> &HelperThread {
+        let start = || HelperThread::start("engine-batches", self.placement.background, self.relay());
+        let thread = self.batch_threads[number % self.batch_threads.len()].get_or_init(start);
+        if thread.is_running() { thread } else { self.timers() }
+    }
+
+    fn relay(&self) -> Option<Gate> {
+        self.gates.first().filter(|_| self.placement.shards_poll).cloned()
+    }
+
+    fn tasks(&self) -> Option<&ClientThread> {
+        let placement = &self.placement;
         let failed = |error: &_| highwater_base::error!(%error, "the engine cannot start a thread, so it reaches no other node");
-        self.tasks.get_or_init(|| TaskThread::start(self.cores).inspect_err(failed).ok()).as_ref()
+        self.tasks
+            .get_or_init(|| {
+                ClientThread::start(placement.client, placement.helpers, placement.client_polls)
+                    .inspect_err(failed)
+                    .ok()
+            })
+            .as_ref()
     }
 }
 
@@ -128,6 +170,17 @@ impl World for Process {
         }
     }
 
+    fn wake_on(&self, helper: Helper, waker: Waker) {
+        match helper {
+            Helper::Timers => self.timers().call(waker),
+            Helper::Batches(number) => self.batch_thread(number).call(waker),
+            Helper::Client => match self.tasks() {
+                Some(thread) => thread.call(waker),
+                None => self.timers().call(waker),
+            },
+        }
+    }
+
     fn may_block(&self) -> bool {
         highwater_base::handle::may_block()
     }
@@ -143,7 +196,7 @@ impl World for Process {
     fn dial(&self, peer: Peer) -> BoxFuture<'static, Result<Box<dyn Wire>, Failure>> {
         let (routes, access) = (Arc::clone(&self.routes), self.access.clone());
         let failed = |why: String| Failure::new(ExitStatus::Unreachable, why);
-        Box::pin(async move {
+        let dialed = async move {
             // The handshakes are those of the commands' client, which blocks.
             let opened = match peer {
                 Peer::Address(address) => {
@@ -159,30 +212,16 @@ impl World for Process {
             let client = opened.map_err(|error| failed(error.to_string()))??;
             let socket = Socket::new(client).map_err(|error| failed(error.to_string()))?;
             Ok(Box::new(socket) as Box<dyn Wire>)
-        })
+        };
+        Box::pin(dialed.map_err(blame_descriptors))
     }
 }
 
-/// The thread ends when this is dropped.
-struct TaskThread {
-    handle: tokio::runtime::Handle,
-    _end: oneshot::Sender<()>,
-}
-
-impl TaskThread {
-    /// The threads `engine-dial` are started by tasks, so they inherit `cores`.
-    fn start(cores: CoreMask) -> io::Result<Self> {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_all().thread_name("engine-dial").thread_keep_alive(Duration::from_secs(1));
-        let runtime = builder.build()?;
-        let (handle, (end, ended)) = (runtime.handle().clone(), oneshot::channel());
-        cores.spawn("engine-client", move || {
-            highwater_base::handle::forbid_blocking();
-            // Nothing is ever sent.
-            let _ = runtime.block_on(ended);
-            runtime.shutdown_background();
-        })?;
-        Ok(Self { handle, _end: end })
+/// Replaces the failure of a dial if the process cannot have the two descriptors of a connection.
+fn blame_descriptors(failure: Failure) -> Failure {
+    match UnixStream::pair().err().as_ref().and_then(Errno::from_io_error) {
+        Some(Errno::MFILE | Errno::NFILE) => Failure::new(ExitStatus::Environment, NO_DESCRIPTORS),
+        _ => failure,
     }
 }
 
@@ -191,6 +230,10 @@ struct Visitors(Vec<Visitor>);
 impl LocalShards for Visitors {
     fn submit(&self, shard: ShardId, token: Token, partition: PartitionId, op: Op) {
         self.0[usize::from(shard.0)].submit(token, partition, op);
+    }
+
+    fn submit_committed(&self, shard: ShardId, token: Token, partition: PartitionId, op: Op) {
+        self.0[usize::from(shard.0)].submit_committed(token, partition, op);
     }
 }
 

@@ -5,12 +5,17 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use highwater_shards::reactor::passing::WorkFlag;
+use smallvec::SmallVec;
+
+use super::lock::try_lock;
 use crate::coalescing::WaiterInterest;
+use crate::errands::TryCall;
 use crate::handle::{Error, GroupEntry, GroupMember, GroupOutcome, Pending, Result, wait_on, wait_on_for};
 
 /// Where a record was written.
@@ -29,6 +34,7 @@ pub(super) struct BatchTicket {
     fate: OnceLock<Fate>,
     /// One waker for each waiter, by its number.
     waiting: Mutex<BTreeMap<NonZeroU64, Waker>>,
+    has_settled: WorkFlag,
     pub interest: WaiterInterest,
     hold: Arc<Hold>,
 }
@@ -86,19 +92,27 @@ impl Woken {
 enum Fate {
     /// The offset of the batch's first record, or the error.
     Ended(Result<u64>),
-    /// Where its records are now: for each run of them, the index that the first one had, and that one's new ticket.
-    Split(Vec<(u32, RecordTicket)>),
+    Split(Runs),
 }
+
+/// Where a batch's records are now: for each run of them, the index that the first one had, and that one's new ticket.
+pub(super) type Runs = SmallVec<[(u32, RecordTicket); 3]>;
 
 impl BatchTicket {
     pub fn new(partition: u32, hold: &Arc<Hold>) -> Arc<Self> {
-        let (fate, waiting, interest) = Default::default();
-        Arc::new(Self { partition, fate, waiting, interest, hold: Arc::clone(hold) })
+        let (fate, waiting, has_settled, interest) = Default::default();
+        Arc::new(Self { partition, fate, waiting, has_settled, interest, hold: Arc::clone(hold) })
+    }
+
+    /// Returns a new ticket for some records of this batch.
+    pub fn for_part(&self) -> Arc<Self> {
+        Self::new(self.partition, &self.hold)
     }
 
     /// Makes the ticket of an ended batch that of a new one.
     pub fn renew(&mut self, partition: u32) {
         (self.partition, self.fate, self.interest) = (partition, OnceLock::new(), WaiterInterest::default());
+        self.has_settled = WorkFlag::default();
     }
 
     pub fn at(self: &Arc<Self>, index: u32) -> RecordTicket {
@@ -109,17 +123,39 @@ impl BatchTicket {
         self.settle(Fate::Ended(outcome), woken);
     }
 
-    pub fn split(&self, parts: Vec<(u32, RecordTicket)>, woken: &mut Woken) {
-        self.settle(Fate::Split(parts), woken);
+    pub fn split(&self, parts: impl Into<Runs>, woken: &mut Woken) {
+        self.settle(Fate::Split(parts.into()), woken);
     }
 
     fn settle(&self, fate: Fate, woken: &mut Woken) {
         assert!(self.fate.set(fate).is_ok(), "a batch has one fate");
-        let mut waiting = self.waiting();
+        self.has_settled.raise();
+        self.take_wakers(woken);
+    }
+
+    /// If a waiter has the lock, it does this once it has unlocked.
+    fn take_wakers(&self, woken: &mut Woken) {
+        let Some(mut waiting) = try_lock(&self.waiting) else { return };
         // Emptied like this, the map keeps its memory for the ticket's next batch.
         while let Some((_, waker)) = waiting.pop_first() {
             woken.push(waker);
         }
+    }
+
+    fn unlock(&self, waiting: MutexGuard<'_, BTreeMap<NonZeroU64, Waker>>) {
+        drop(waiting);
+        if self.has_settled.is_raised_after_unlock() {
+            // The wakers' tasks must find the fate, which was set before the flag.
+            fence(Ordering::Acquire);
+            let mut woken = Woken::default();
+            self.take_wakers(&mut woken);
+            woken.wake();
+        }
+    }
+
+    fn on_wait(&self) {
+        self.interest.on_poll();
+        self.hold.on_wait();
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<NonZeroU64, Waker>> {
@@ -159,8 +195,7 @@ impl GroupOutcome<Placed> for BatchTicket {
             if let Some(outcome) = outcome {
                 return Poll::Ready(outcome);
             }
-            ticket.interest.on_poll();
-            ticket.hold.on_wait();
+            ticket.on_wait();
             let waker = cx.waker().clone();
             let mut waiting = ticket.waiting();
             // The batch may have ended before it could know of this waker.
@@ -169,15 +204,18 @@ impl GroupOutcome<Placed> for BatchTicket {
                     || NonZeroU64::MIN.saturating_add(self.hold.waiters.fetch_add(1, Ordering::Relaxed));
                 let waiter = *member.waiter.get_or_insert_with(next);
                 let _earlier = waiting.insert(waiter, waker);
-                drop(waiting);
+                ticket.unlock(waiting);
                 return Poll::Pending;
             }
+            ticket.unlock(waiting);
         }
     }
 
     fn forget(&self, member: &GroupMember) {
         if let (Some(waiter), (ticket, None)) = (member.waiter, self.find(member.index)) {
-            let _waker = ticket.waiting().remove(&waiter);
+            let mut waiting = ticket.waiting();
+            let _waker = waiting.remove(&waiter);
+            ticket.unlock(waiting);
         }
     }
 }
@@ -233,6 +271,17 @@ impl Delivery {
     #[inline]
     pub(super) fn look(&self) -> Option<Result<Placed>> {
         self.ticket.look(self.member.index)
+    }
+
+    /// Returns the outcome, or `None` instead of waiting. Like a wait, this lets the batches go that are collecting
+    /// records. It suits [a thread that polls](crate::Producer#a-thread-that-polls).
+    pub fn try_recv(&self) -> Option<Result<Placed>> {
+        let (ticket, outcome) = self.ticket.find(self.member.index);
+        if outcome.is_none() {
+            let _call = TryCall::begin();
+            ticket.on_wait();
+        }
+        outcome
     }
 
     /// Waits for all records of this one's batch, and returns an error of one. The parts of a split end in any order.
@@ -310,6 +359,16 @@ mod tests {
         assert_eq!(ticket.waiting().len(), 3);
         drop((deliveries, published));
         assert!(ticket.waiting().is_empty());
+    }
+
+    #[test]
+    fn a_batch_ends_while_a_waiter_has_its_lock() {
+        let (ticket, (woken, wakes)) = (BatchTicket::new(0, &Arc::default()), std::sync::mpsc::channel());
+        let mut waiting = ticket.waiting();
+        waiting.insert(NonZeroU64::MIN, crate::coalescing::waker(move || woken.send(()).unwrap()));
+        ticket.end(Ok(0), &mut Woken::default());
+        ticket.unlock(waiting);
+        assert_eq!(wakes.try_iter().count(), 1);
     }
 
     #[test]

@@ -93,6 +93,12 @@ impl Fill {
         beyond == 0 || self.used_bytes == 0 || self.common_bytes + needed <= self.common_bytes_max
     }
 
+    /// Returns how much any partition may add.
+    #[inline]
+    pub fn common_room(&self) -> usize {
+        self.common_bytes_max.saturating_sub(self.common_bytes)
+    }
+
     #[inline]
     pub fn add(&mut self, own_bytes_before: usize, len: usize) {
         self.common_bytes += self.beyond_share(own_bytes_before, len);

@@ -3,8 +3,10 @@
 mod deliveries;
 mod delivery;
 mod failures;
+mod index_set;
 mod line;
 mod lock;
+mod overflow;
 mod send_queue;
 mod sender;
 mod spares;
@@ -20,7 +22,9 @@ use highwater_shards::mail::Acks;
 
 pub use deliveries::Deliveries;
 pub use delivery::{Delivery, Placed};
+pub use sender::Claim;
 
+use super::errands::TryCall;
 use super::handle_env::HandleEnv;
 use super::record::Record;
 use crate::handle::{Error, Pending, Result};
@@ -54,7 +58,8 @@ impl ProducerBuilder {
         }
     }
 
-    /// Acknowledges a record once the leader has it (`acks=1`), without waiting for all in-sync replicas.
+    /// Acknowledges a record once the leader has it (`acks=1`), without waiting for all in-sync replicas. A crash of
+    /// the leader can then lose the record.
     pub fn leader_only(mut self) -> Self {
         self.acks = Acks::Leader;
         self
@@ -72,10 +77,15 @@ impl ProducerBuilder {
     /// wait ends early when the batch or the buffer is full, on [`Producer::flush`], when the producer is dropped,
     /// and when the engine stops.
     ///
-    /// The default is zero. With any linger, a batch also waits while five others are in flight. If the last commit
-    /// took less than 50 us, a batch that is not full waits even for a single one.
+    /// The default is zero. A batch can also wait for [other reasons](Producer#when-a-batch-leaves).
     pub fn linger(mut self, time: Duration) -> Self {
         self.options.linger = time.min(LINGER_MAX);
+        self
+    }
+
+    /// Holds no batch for a time, whatever [`Self::linger`] says. A batch then waits only for those in flight.
+    pub fn never_hold(mut self) -> Self {
+        self.options.may_hold = false;
         self
     }
 
@@ -93,7 +103,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Compresses batches, on the thread that sends each. Under load, that is often one of the node's cores.
+    /// Compresses batches, which is off by default. One helper thread does that for all partitions of this producer.
     #[cfg(feature = "compression")]
     pub fn compression(mut self, codec: Compression) -> Self {
         self.options.codec = codec;
@@ -117,7 +127,10 @@ impl ProducerBuilder {
         })
     }
 
-    fn open_loaded(self) -> Result<Producer> {
+    fn open_loaded(mut self) -> Result<Producer> {
+        if !self.options.may_hold {
+            self.options.linger = Duration::ZERO;
+        }
         let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
         if self.env.has_stopped() {
@@ -133,8 +146,37 @@ impl ProducerBuilder {
 ///
 /// Records that were enqueued are delivered even if the producer is dropped, and a stop of the engine waits for them.
 ///
-/// While the buffer has room, a record is copied once, into its batch, and needs no allocation of its own. New batches use
-/// the memory of acknowledged ones, of which the producer keeps up to a quarter of its buffer's size beside the buffer.
+/// While the buffer has room, a record is copied once, into its batch. New batches use the memory of acknowledged ones,
+/// of which the producer keeps up to its buffer's size (at least 4 MiB) until it has not been needed for a minute.
+/// For the highest rate, call [`Self::enqueue`] and then [`Self::flush`], or keep some thousands of records in flight.
+///
+/// # When a batch leaves
+/// A lone record leaves at once. A partition has at most five batches in flight, and further records collect in the
+/// next one. If the last commit took less than 50 µs, records already collect behind one batch in flight.
+///
+/// Besides [`ProducerBuilder::linger`], two rules hold a batch that is not full for a time. Both end as soon as you
+/// wait or poll for any record, and [`ProducerBuilder::never_hold`] switches them off.
+/// - While a partition gets more than 250,000 records a second, each batch grows for up to 200 µs.
+/// - Just after an awaited batch of several records was answered, new records collect for up to 0.5 ms. The records
+///   with which a caller refills its window thus share one commit. Calls to a service are grouped in the same way.
+///
+/// # Refused records
+/// A record that the topic refuses for its size, its timestamp or a missing key fails alone, and the rest of its batch
+/// is sent again. The producer finds a refused timestamp by halving the batch, which takes several round trips for each.
+///
+/// A batch cannot be split if an earlier attempt may be in the log, as after a timeout, a restart or a change of the
+/// leader. All its records then fail as `NotAvailable`, and [`Error::outcome`] says whether they may be stored.
+///
+/// # A thread that polls
+/// In the steady state, [`Self::try_enqueue`], [`Self::try_claim`], [`Claim::commit`], [`Delivery::try_recv`],
+/// [`Deliveries::try_recv`] and [`Consumer::try_recv`](crate::Consumer::try_recv) neither sleep, allocate nor compress.
+/// With `cores.poll_shards`, and for other nodes' partitions `cores.poll_client`, they make no system call either.
+///
+/// The steady state excludes errors, changes of the metadata, and loads that need more memory than the last minute did.
+///
+/// If another thread has the producer's lock, a call spins for up to 20 µs. It then leaves a copy of its record to that
+/// thread, and a claim allocates its room. Only if the buffer may be full, or 256 KiB of such copies wait, does the call
+/// spin on, and it sleeps after 100 ms.
 pub struct Producer(
     Arc<ProducerHandle>,
     /// The number of failed records that this clone's flushes need not report.
@@ -180,7 +222,30 @@ impl Producer {
     /// # Errors
     /// When the buffer is full. [`Full`] gives the record back.
     pub fn try_enqueue<'a>(&self, record: Record<'a>) -> Result<Delivery, Full<'a>> {
+        let _call = TryCall::begin();
         self.0.0.try_push(&record).map(RecordTicket::into_delivery).ok_or(Full(record))
+    }
+
+    /// Like [`Self::try_enqueue`], but you write a value of `len` bytes straight into the batch. `record` gives all but
+    /// the value. The value is copied only if the batch leaves or gets another record before the commit.
+    ///
+    /// ```
+    /// # fn send(producer: &highwater::Producer, price: u64) {
+    /// if let Ok(mut claim) = producer.try_claim(highwater::Record::default().key("ACME"), 8) {
+    ///     claim.value_mut().copy_from_slice(&price.to_le_bytes());
+    ///     claim.commit();
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// When the buffer is full. A claim counts against the buffer from its commit on, which never fails for room.
+    ///
+    /// # Panics
+    /// If `len` is 2 GiB or more.
+    pub fn try_claim<'a>(&'a self, record: Record<'a>, len: usize) -> Result<Claim<'a>, Full<'a>> {
+        let _call = TryCall::begin();
+        Claim::new(&self.0.0, record, len).map_err(Full)
     }
 
     /// Waits until the records of all earlier calls are acknowledged, whichever clone has made them. Fails if any

@@ -7,73 +7,104 @@ use bytes::{Bytes, BytesMut};
 
 use super::delivery::{BatchTicket, Hold};
 
-/// How many tickets are kept, and how many buffers.
-const SPARES_MAX: usize = 64;
-/// A batch may get a buffer of this size however little it needs, and else one of twice its need.
+const TICKETS_MAX: usize = 4096;
+const BUFFER_BYTES_MIN: usize = 256;
+/// A batch may get a buffer of this size however little it needs, and else one of the next two sizes.
 const ANY_USE_BYTES_MAX: usize = 16 << 10;
 
-/// Each queue has its oldest item first.
 #[derive(Debug, Default)]
 pub(super) struct Spares {
+    /// The oldest comes first.
     tickets: VecDeque<Arc<BatchTicket>>,
-    buffers: VecDeque<BytesMut>,
-    /// The capacity of `buffers`, which is at most `bytes_max`.
+    /// The index is the logarithm of the buffers' capacity.
+    sizes: [SpareBuffers; 32],
+    /// The capacity of all buffers, which is at most `bytes_max`.
     bytes: usize,
     bytes_max: usize,
 }
 
+#[derive(Debug, Default)]
+struct SpareBuffers {
+    buffers: Vec<BytesMut>,
+    /// So many have not been needed since the last [`Spares::trim`].
+    unused: usize,
+}
+
+impl SpareBuffers {
+    fn pop(&mut self) -> Option<BytesMut> {
+        self.buffers.pop().inspect(|_| self.unused = self.unused.min(self.buffers.len()))
+    }
+}
+
 impl Spares {
     pub fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, ..Self::default() }
+        Self { bytes_max: bytes_max.min(u32::MAX as usize), ..Self::default() }
     }
 
-    /// Returns a ticket without a fate. One to which the program still has a `Delivery` is left to that.
+    /// Returns a ticket without a fate. One to which the program still has a `Delivery` waits for a later call.
     pub fn ticket(&mut self, partition: u32, hold: &Arc<Hold>) -> Arc<BatchTicket> {
-        if let Some(mut ticket) = self.tickets.pop_front()
-            && let Some(own) = Arc::get_mut(&mut ticket)
-        {
-            own.renew(partition);
-            return ticket;
+        for _ in 0..self.tickets.len().min(8) {
+            if let Some(own) = Arc::get_mut(&mut self.tickets[0]) {
+                own.renew(partition);
+                return self.tickets.pop_front().expect("there is one");
+            }
+            self.tickets.rotate_left(1);
         }
         BatchTicket::new(partition, hold)
     }
 
-    /// Returns a buffer with room for `bytes`.
+    /// Returns an empty buffer with room for `bytes`.
     pub fn buffer(&mut self, bytes: usize) -> BytesMut {
-        let suitable = bytes..=ANY_USE_BYTES_MAX.max(2 * bytes);
-        let newest = self.buffers.iter().rposition(|buffer| suitable.contains(&buffer.capacity()));
-        if let Some(buffer) = newest.and_then(|at| self.buffers.remove(at)) {
+        let size = bytes.max(BUFFER_BYTES_MIN).next_power_of_two();
+        let suitable = size.ilog2()..=ANY_USE_BYTES_MAX.max(2 * size).ilog2();
+        if let Some(buffer) = suitable.into_iter().find_map(|log| self.sizes.get_mut(log as usize)?.pop()) {
             self.bytes -= buffer.capacity();
             return buffer;
         }
         // A buffer that was split keeps its reference count, which `freeze` would otherwise allocate each time.
-        BytesMut::with_capacity(bytes).split_off(0)
+        BytesMut::with_capacity(if size > self.bytes_max { bytes } else { size }).split_off(0)
     }
 
-    /// Takes what an acknowledged batch leaves. Its bytes are kept only if nothing else refers to them.
+    /// Takes what an acknowledged batch leaves.
     pub fn keep(&mut self, ticket: Arc<BatchTicket>, bytes: Bytes) {
-        if self.tickets.len() == SPARES_MAX {
+        self.keep_ticket(ticket);
+        self.keep_buffer(bytes);
+    }
+
+    pub fn keep_ticket(&mut self, ticket: Arc<BatchTicket>) {
+        if self.tickets.len() == TICKETS_MAX {
             self.tickets.pop_front();
         }
         self.tickets.push_back(ticket);
-        let Some(buffer) = bytes.try_into_mut().ok().filter(|buffer| buffer.capacity() <= self.bytes_max)
-        else {
-            return;
-        };
+    }
+
+    /// Keeps the memory of `bytes`, if nothing else refers to it.
+    pub fn keep_buffer(&mut self, bytes: Bytes) {
+        let fits = |buffer: &BytesMut| (BUFFER_BYTES_MIN..=self.bytes_max).contains(&buffer.capacity());
+        let Some(mut buffer) = bytes.try_into_mut().ok().filter(fits) else { return };
+        buffer.clear();
         self.bytes += buffer.capacity();
-        while self.buffers.len() == SPARES_MAX || self.bytes > self.bytes_max {
-            self.bytes -= self.buffers.pop_front().expect("the new buffer alone fits").capacity();
+        while self.bytes > self.bytes_max {
+            let largest = self.sizes.iter_mut().rev().find_map(SpareBuffers::pop);
+            self.bytes -= largest.expect("the new buffer alone fits").capacity();
         }
-        self.buffers.push_back(buffer);
+        let log = buffer.capacity().ilog2() as usize;
+        self.sizes[log].buffers.push(buffer);
     }
 
     pub fn is_empty(&self) -> bool {
-        self.tickets.is_empty() && self.buffers.is_empty()
+        self.tickets.is_empty() && self.bytes == 0
     }
 
-    /// Frees all.
-    pub fn clear(&mut self) {
-        *self = Self::new(self.bytes_max);
+    /// Frees the buffers that were not needed since the last call, and with the last of them the tickets.
+    pub fn trim(&mut self) {
+        for SpareBuffers { buffers, unused } in &mut self.sizes {
+            self.bytes -= buffers.drain(..*unused).map(|buffer| buffer.capacity()).sum::<usize>();
+            *unused = buffers.len();
+        }
+        if self.bytes == 0 {
+            self.tickets = VecDeque::new();
+        }
     }
 }
 
@@ -89,7 +120,7 @@ mod tests {
         let (delivery, in_log) = (Delivery::new(&ticket, 2), bytes.clone());
         ticket.end(Ok(40), &mut Woken::default());
         spares.keep(ticket, bytes);
-        assert!(spares.buffers.is_empty());
+        assert_eq!(spares.bytes, 0);
         drop(in_log);
         spares.ticket(3, &hold).end(Ok(70), &mut Woken::default());
         assert_eq!(delivery.wait().map(|placed| (placed.partition, placed.offset)), Ok((1, 42)));
@@ -98,13 +129,28 @@ mod tests {
     #[test]
     fn spares_are_bounded_and_a_small_batch_gets_no_large_buffer() {
         let (mut spares, hold) = (Spares::new(1 << 20), Arc::default());
-        for bytes in [100, 300 << 10, 2 << 20] {
-            for buffer in Vec::from_iter((0..2 * SPARES_MAX).map(|_| spares.buffer(bytes))) {
+        for (bytes, count) in [(100, 2 * TICKETS_MAX), (300 << 10, 9), (2 << 20, 2)] {
+            for buffer in Vec::from_iter((0..count).map(|_| spares.buffer(bytes))) {
                 spares.keep(BatchTicket::new(0, &hold), buffer.freeze());
-                assert!(spares.tickets.len().max(spares.buffers.len()) <= SPARES_MAX);
-                assert!(spares.buffers.iter().map(BytesMut::capacity).sum::<usize>() <= 1 << 20);
             }
+            assert!(spares.tickets.len() <= TICKETS_MAX);
+            assert!(
+                spares.sizes.iter().flat_map(|of| &of.buffers).map(BytesMut::capacity).sum::<usize>()
+                    <= 1 << 20
+            );
         }
-        assert_eq!([200 << 10, 100].map(|bytes| spares.buffer(bytes).capacity()), [300 << 10, 100]);
+        assert_eq!([1000, 200 << 10].map(|bytes| spares.buffer(bytes).capacity()), [1024, 512 << 10]);
+    }
+
+    #[test]
+    fn only_what_is_needed_outlasts_two_trims() {
+        let mut spares = Spares::new(1 << 20);
+        for (needed, kept) in [(3, 3), (1, 1), (1, 1), (0, 0)] {
+            for buffer in Vec::from_iter((0..needed).map(|_| spares.buffer(1024))) {
+                spares.keep_buffer(buffer.freeze());
+            }
+            spares.trim();
+            assert_eq!(spares.bytes, kept * 1024);
+        }
     }
 }

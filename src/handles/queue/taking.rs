@@ -263,7 +263,6 @@ mod tests {
     use highwater::{Config, Engine, Record, Topic};
 
     use super::*;
-    use crate::core_mask::CoreMask;
     use crate::handle::block_on;
     use crate::handle_env::{HandleEnv, asking};
     use crate::process::Process;
@@ -274,7 +273,7 @@ mod tests {
         let (env, commands) = (&engine.env, engine.client().commands);
         let routes = asking(commands.clone(), |node, reply| Command::Connect { node, reply });
         let incarnation = env.world.incarnation().unwrap();
-        let process = Process::with_node(env.gates.clone(), routes, incarnation, CoreMask::of_main_thread());
+        let process = Process::with_node(env.gates.clone(), routes, incarnation, Default::default());
         let env = HandleEnv {
             node: env.node,
             images: env.images.clone(),
@@ -284,6 +283,7 @@ mod tests {
             world: process.into_world(),
             remote: None,
             stop: Default::default(),
+            pools: Default::default(),
         };
         QueueBuilder::new(&env.into(), "g", "jobs")
     }

@@ -39,6 +39,13 @@ pub type AnyResidentQueues = Arc<dyn Any + Send + Sync>;
 /// A panic in a method ends the node, and all unanswered calls fail. The program can then start another node; see
 /// `Engine::ended`.
 ///
+/// Answers can be stale. A node that is cut off answers from its last state until it hears of the new leader, and only
+/// its appends fail.
+///
+/// When a partition moves to another shard, by `Engine::move_to_core` or with `cores.balance: true`, the old shard's
+/// resident handles the calls that it has received, saves and ends. Only then does the new one begin, so calls keep
+/// their order.
+///
 /// ```
 /// use std::collections::BTreeMap;
 ///

@@ -75,7 +75,7 @@ pub(super) struct CatchUpReader {
 impl CatchUpReader {
     pub fn new(env: &Arc<HandleEnv>, topic: &Topic) -> Self {
         let signal = Arc::new(ReaderWaker(AtomicWaker::new()));
-        let inbox = ResponseInbox::new(Arc::<ReaderWaker>::downgrade(&signal));
+        let inbox = ResponseInbox::new(Arc::<ReaderWaker>::downgrade(&signal), 1);
         let routes = LeaderRoutes::new(topic, env, Arc::clone(&inbox) as _);
         Self {
             env: Arc::clone(env),

@@ -27,7 +27,11 @@ const BYTES_MAX: usize = 32 << 20;
 /// A batch takes no further record beyond this size, so that little is sent in vain if the leader refuses it.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Writes transactions under one transactional id, one after the other. Opening it ends an earlier holder of the id.
+/// Writes transactions under one transactional id, one after the other. Opening it ends an earlier holder of the id,
+/// and aborts that one's open transaction.
+///
+/// A transaction collects its records in memory, and the cluster hears of it only at the commit. Do not also commit its
+/// partitions with [`Group::commit`], which does not wait for transactions.
 #[non_exhaustive]
 pub struct Transaction {
     env: Arc<HandleEnv>,
@@ -148,7 +152,8 @@ impl Transaction {
     ///
     /// A failure also fails the commits that wait behind it. [`Error::outcome`] says whether the transaction may be
     /// committed all the same. No later commit passes over its input: [`Group::next`] returns the records after the
-    /// last commit again, unless [`Group::seek`] has moved on.
+    /// last commit again, unless [`Group::seek`] has moved on. After an unknown outcome, the group first asks
+    /// the coordinator for its committed offsets.
     pub fn commit(&mut self) -> Pending<()> {
         self.turn = self.turn.wrapping_add(1);
         let mut content = std::mem::take(&mut self.content);
@@ -161,7 +166,19 @@ impl Transaction {
     }
 
     /// Drops what was added since the last commit or abort. A group reads on, and its next commit covers the dropped
-    /// input, unless [`Group::seek`] goes back to it.
+    /// input, unless [`Group::seek`] goes back to it. A commit that was already called is not affected.
+    ///
+    /// ```
+    /// use highwater::{Group, Records, Result, Start, Transaction};
+    ///
+    /// fn start_over(transaction: &mut Transaction, group: &mut Group, orders: &Records) -> Result<()> {
+    ///     transaction.abort();
+    ///     match orders.iter().next() {
+    ///         Some(first) => group.seek(orders.partition(), Start::Offset(first.offset())),
+    ///         None => Ok(()),
+    ///     }
+    /// }
+    /// ```
     pub fn abort(&mut self) {
         self.content = TransactionContent::default();
     }

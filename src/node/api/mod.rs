@@ -21,6 +21,8 @@
 //! Every asynchronous operation can be awaited in any async runtime, or blocked on by a plain thread.
 //!
 //! A [`service`] is your replicated state machine, and a [`Protocol`] your own network protocol on the node's cores.
+//!
+#![doc = include_str!("reference.md")]
 
 mod advice;
 mod extensions;
@@ -32,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_handles::handle_env::{CHANGE_TIMEOUT, HandleEnv, asking, deleted_service};
-use highwater_handles::process::Process;
+use highwater_handles::process::{Process, ThreadPlacement};
 use highwater_handles::{AnyResidentQueues, rights::HandleRights, topic_changes};
 use highwater_shards::ids::{NodeId, PartitionIndex, ShardId};
 use tokio::sync::{mpsc, watch};
@@ -42,11 +44,11 @@ pub use crate::handle::{Error, ErrorKind, Outcome, Pending, Reason, Result};
 pub use crate::metadata::security::acl::{Operation, Resource};
 pub use highwater_config::Serving;
 pub use highwater_handles::{
-    AppendId, Caller, Calls, Changes, Consumer, ConsumerBuilder, Core, Deliveries, Delivery, Event, Events,
-    Full, Group, GroupBuilder, GroupEvent, Job, KeyFilter, Next, NextChange, NextEvent, OnCores, Partition,
-    Placed, Producer, ProducerBuilder, Protocol, ProtocolLimits, Queue, QueueBuilder, Read, ReadId, Record,
-    Records, Remote, RemoteBuilder, Resident, Session, SessionHandle, SharedRecord, Start, Store,
-    Subscription, Topic, Transaction, Upcoming, fetched, service, world,
+    AppendId, Caller, Calls, Changes, Claim, Consumer, ConsumerBuilder, Core, Deliveries, Delivery, Event,
+    Events, Full, Group, GroupBuilder, GroupEvent, Job, KeyFilter, Next, NextChange, NextEvent, OnCores,
+    Partition, Placed, Producer, ProducerBuilder, Protocol, ProtocolLimits, Queue, QueueBuilder, Read,
+    ReadId, Record, Records, Remote, RemoteBuilder, Resident, Session, SessionHandle, SharedRecord, Start,
+    Store, Subscription, Topic, Transaction, Upcoming, fetched, service, world,
 };
 pub use highwater_shards::batch::Compression;
 
@@ -161,6 +163,9 @@ pub struct Engine {
     ready: watch::Receiver<bool>,
     #[doc(hidden)]
     pub env: Arc<HandleEnv>,
+    /// Where helper threads run.
+    #[doc(hidden)]
+    pub helpers: CoreMask,
     advice: Vec<String>,
     resident: Option<AnyResidentQueues>,
     /// Whether the topics of each of the program's services are there.
@@ -183,6 +188,47 @@ impl Engine {
     /// Starts a node as configured, and returns before it can serve. A cluster node may wait indefinitely for other
     /// nodes or for a leader. [`Engine::ready`] resolves when the node can serve.
     ///
+    /// This program runs a cluster of three small nodes in one process:
+    ///
+    /// ```no_run
+    /// use std::net::SocketAddr;
+    /// use std::time::Duration;
+    ///
+    /// use highwater::config::{HostPort, Mode, NodeId, Profile, Secret};
+    /// use highwater::{Config, Engine, Record, Topic};
+    ///
+    /// fn configure(id: u16) -> Config {
+    ///     let address = |id: u16| SocketAddr::from(([127, 0, 0, 1], 7100 + id));
+    ///     let mut config = Config::new(format!("./cluster-data/{id}"));
+    ///     config.profile = Some(Profile::Dev);
+    ///     config.cluster.mode = Mode::Cluster;
+    ///     config.cluster.node_id = NodeId(id.into());
+    ///     config.cluster.cluster_addr = address(id);
+    ///     config.cluster.seeds = (1..=3).map(|seed| HostPort::from(address(seed))).collect();
+    ///     config.security.cluster_secret = Secret::new(b"known to these three nodes alone");
+    ///     config
+    /// }
+    ///
+    /// fn main() -> Result<(), Box<dyn std::error::Error>> {
+    ///     let engines = (1..=3).map(|id| Engine::launch(configure(id))).collect::<Result<Vec<_>, _>>()?;
+    ///     for engine in &engines {
+    ///         engine.started().wait()?;
+    ///     }
+    ///
+    ///     // This fails until all three nodes have joined.
+    ///     let topic = Topic::new("orders").replicas(3).setting("min.insync.replicas", "2");
+    ///     while engines[0].ensure_topic(topic.clone()).wait().is_err() {
+    ///         std::thread::sleep(Duration::from_millis(100));
+    ///     }
+    ///     engines[0].producer("orders").open()?.publish(Record::new("filled")).wait()?;
+    ///
+    ///     for engine in engines {
+    ///         engine.stop()?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
     /// # Errors
     /// See [`EngineBuilder::start`].
     pub fn launch(settings: impl Settings) -> Result<Self, Failure> {
@@ -197,13 +243,21 @@ impl Engine {
         }
         let (plan, claims) = plan_cores(loaded)?;
         crate::boot::log_start(&loaded.config, &plan);
-        let helpers = CoreMask::for_helpers(&plan.shards);
+        let threads = crate::boot::thread_cores(&loaded.config, &plan);
+        let helpers = CoreMask::of(&threads.helpers);
         let settings = extensions::settings(&loaded.config, plan.shards.len(), helpers);
         let (extensions, resident, hosts) = on_cores.prepare(&settings)?;
         let (node, incarnation) =
             boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;
         let routes = asking(node.commands.clone(), |node, reply| Command::Connect { node, reply });
-        let process = Process::with_node(node.gates.clone(), routes, incarnation, helpers);
+        let placement = ThreadPlacement {
+            helpers,
+            background: CoreMask::of(&threads.background),
+            client: CoreMask::of(&threads.client),
+            shards_poll: loaded.config.cores.poll_shards,
+            client_polls: loaded.config.cores.poll_client,
+        };
+        let process = Process::with_node(node.gates.clone(), routes, incarnation, placement);
         if on_cores.uses_handles() || loaded.config.cluster.mode == Mode::Cluster {
             process.start_threads();
         }
@@ -216,6 +270,7 @@ impl Engine {
             world: process.into_world(),
             remote: None,
             stop: Default::default(),
+            pools: Default::default(),
         };
         let env = Arc::new(env);
         let services = on_cores.start(&hosts, &env, &node.addresses.protocols, &node.ready, &settings);
@@ -227,6 +282,7 @@ impl Engine {
             ready: node.ready.clone(),
             advice: advice::of(&loaded.config, &plan),
             resident,
+            helpers,
             running: Running::new(RunningNode {
                 node,
                 env,
@@ -379,6 +435,8 @@ impl Engine {
     }
 
     /// Returns the node's metrics in the text format of Prometheus, for a program that serves HTTP itself.
+    ///
+    /// Only the admin port also has the metrics of disk space, set-aside records, the I/O back end, queues and tiered storage.
     #[cfg(feature = "metrics")]
     pub fn metrics(&self) -> Pending<String> {
         let client = self.client();

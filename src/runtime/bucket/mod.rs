@@ -41,7 +41,7 @@ pub use self::restore::{BucketRestoreReport, RestoreOptions};
 use self::store::BucketClient;
 use super::side_thread::{self, AnswerInbox};
 use super::{Command, NodeClient, NodeError, ask};
-use crate::config::{Config, CorePlan, Remote};
+use crate::config::{Config, CoreId, Remote};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::metadata::tiers::Change;
@@ -136,7 +136,7 @@ impl OpenedBucket {
 
     pub fn start(
         self,
-        (config, plan, memory_bytes): (&Config, &CorePlan, u64),
+        (config, cores, memory_bytes): (&Config, &[CoreId], u64),
         gates: &[Gate],
         commands: &mpsc::Sender<Command>,
         images: watch::Receiver<Arc<Image>>,
@@ -161,7 +161,7 @@ impl OpenedBucket {
         let data_dir = config.storage.data_dir.clone();
         let (runtime, seed) =
             (tokio::runtime::Builder::new_current_thread().enable_all().build()?, crate::entropy::entropy()?);
-        side_thread::spawn("bucket", plan, move || {
+        side_thread::spawn("bucket", cores, move || {
             let (store, count) = (self.0, Cell::new(u64::from_ne_bytes(seed) >> 1));
             let node = NodeTierIo {
                 store,

@@ -26,7 +26,7 @@ use tokio::task::LocalSet;
 use self::connections::Connections;
 use super::side_thread::{self, AnswerInbox};
 use super::{Command, ask};
-use crate::config::{Config, CorePlan};
+use crate::config::{Config, CoreId};
 use crate::kafka::api::Call;
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
@@ -85,7 +85,7 @@ impl MirrorHandle {
     }
 
     pub fn start(
-        (config, plan, memory_bytes): (&Config, &CorePlan, u64),
+        (config, cores, memory_bytes): (&Config, &[CoreId], u64),
         gates: &[Gate],
         commands: &mpsc::Sender<Command>,
         images: watch::Receiver<Arc<Image>>,
@@ -96,9 +96,9 @@ impl MirrorHandle {
             batch_bytes_max: config.topic_defaults().batch_bytes_limit,
             interval: INTERVAL,
         };
-        let (folder, plan, gates, commands, own_images) = (
+        let (folder, cores, gates, commands, own_images) = (
             config.mirror.sources_dir.clone(),
-            plan.clone(),
+            cores.to_vec(),
             gates.to_vec(),
             commands.downgrade(),
             images.clone(),
@@ -111,7 +111,7 @@ impl MirrorHandle {
                 .enable_time()
                 .thread_name("mirror-call")
                 .build()?;
-            side_thread::spawn("mirror", &plan, move || {
+            side_thread::spawn("mirror", &cores, move || {
                 let (connections, (pending, count)) =
                     (Connections::new(folder, commands.clone()), Default::default());
                 let mirrors = NodeMirrors::new(

@@ -3,6 +3,7 @@
 
 mod conveniences;
 mod findings;
+mod in_place;
 mod outcomes;
 mod reasons;
 pub mod rig;

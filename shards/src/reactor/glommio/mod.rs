@@ -98,7 +98,7 @@ async fn keep_a_timer_pending() {
 pub(super) fn run<M: Machine>(start: ShardThreadArgs<M>) {
     // The executor starts a thread for blocking calls, which must not inherit the cores of other shards.
     if let Some(cores) = start.file_cores {
-        let _ = rustix::thread::sched_setaffinity(None, &cores);
+        let _ = rustix::thread::sched_setaffinity(None, &cores.urgent);
     }
     match runtime::LocalExecutorBuilder::default()
         .io_memory(IO_MEMORY_BYTES)

@@ -546,7 +546,7 @@ impl<M: Machine> ShardDriver<M> {
     }
 
     fn may_sleep(&self) -> bool {
-        self.mail_router.doorbell().may_sleep(|| self.mail_router.is_empty())
+        !self.spinner.is_endless() && self.mail_router.doorbell().may_sleep(|| self.mail_router.is_empty())
     }
 
     fn arm_eventfd(&mut self) {

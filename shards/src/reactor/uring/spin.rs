@@ -30,6 +30,13 @@ pub enum Spin {
     Micros(u32),
 }
 
+impl Spin {
+    /// Never parks.
+    pub const ENDLESS: Self = Self::Micros(u32::MAX);
+}
+
+/// A shard that never parks takes a turn this often, in which it looks at its timers.
+const ENDLESS_BUDGET: Duration = Duration::from_micros(100);
 const BUDGET: Duration = Duration::from_micros(50);
 /// The minimum number of short sleeps that a core must see before it starts busy-polling.
 const THRESHOLD_MIN: u16 = 4;
@@ -75,9 +82,14 @@ impl Spinner {
         }
     }
 
+    pub fn is_endless(&self) -> bool {
+        self.spin == Spin::ENDLESS
+    }
+
     /// Returns how long the core should spin now. Zero means that it should park without spinning.
     pub fn budget(&self, now: Instant) -> Duration {
         match self.spin {
+            Spin::ENDLESS => ENDLESS_BUDGET,
             Spin::Micros(us) => Duration::from_micros(us.into()),
             Spin::Auto if !self.spare_core || self.credit < self.threshold || now < self.paused_until => {
                 Duration::ZERO

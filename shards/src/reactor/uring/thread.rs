@@ -9,7 +9,6 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
-use rustix::thread::CpuSet;
 use tracing::debug;
 
 use super::driver::{ShardDriver, ShardDriverParts};
@@ -19,6 +18,7 @@ use super::mail_router::{MailRouter, Mailboxes};
 use super::ring::{IoBackend, KernelUse, Ring, SleepMode};
 use super::spin::{Spin, Spinner};
 use crate::ids::ShardId;
+use crate::reactor::file_cores::FileCores;
 use crate::reactor::lifecycle::{ExitReporter, ShardExit, StartError, pin};
 use crate::reactor::permits::{DescriptorPermits, FILES_MIN};
 use crate::shard::Machine;
@@ -39,8 +39,8 @@ pub(crate) struct ShardThreadArgs<M: Machine> {
     pub spare_core: bool,
     pub kernel_use: KernelUse,
     pub backend: IoBackend,
-    /// Where a pinned shard's threads for files may run.
-    pub file_cores: Option<CpuSet>,
+    /// Where the shard's threads for files may run.
+    pub file_cores: Option<FileCores>,
     pub mail: Mailboxes<M::Front>,
     pub make: Box<dyn FnOnce() -> M + Send>,
     /// Sends the result of the shard's setup, once: its io_uring descriptor, or the error.

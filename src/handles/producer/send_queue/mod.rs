@@ -4,22 +4,29 @@
 //! After a failure it waits for all answers, and repeats them in order. If the log then expects another sequence number,
 //! the producer raises its epoch, which fences what is still on its way, and numbers its batches anew.
 
+mod growth;
+mod open_batch;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_shards::batch::{self, BatchProducer, BatchWriter, Compression};
+use highwater_shards::batch::{self, Attributes, BatchProducer, BatchWriter, Compression};
 use highwater_shards::ids::{LeaderEpoch, ProducerEpoch, Sequence};
 use highwater_shards::mail::{Appended, PartitionError};
 use highwater_shards::time::Instant;
 
+use self::growth::{GROWTH_MAX, Growth};
+use self::open_batch::{Batch, Body, Change, Filling, OpenBatch};
+pub(super) use self::open_batch::{Rework, Reworked};
 use super::delivery::{BatchTicket, Delivery, Hold, RecordTicket, Woken};
 use super::spares::Spares;
 use crate::coalescing::{COMMIT_LATENCY_MIN, CoalescingWindow};
 use crate::handle::{Error, ErrorKind, Outcome, Reason};
 use crate::handle_env::ProducerIdAndEpoch;
+use crate::pool::NO_DESCRIPTORS;
 use crate::record::Record;
 
 /// The log remembers so many batches of a producer.
@@ -41,6 +48,8 @@ pub(super) struct SendOptions {
     pub linger: Duration,
     pub codec: Compression,
     pub is_idempotent: bool,
+    /// Whether a batch may be held for coalescing or growth.
+    pub may_hold: bool,
 }
 
 impl Default for SendOptions {
@@ -50,6 +59,7 @@ impl Default for SendOptions {
             linger: Duration::ZERO,
             codec: Compression::None,
             is_idempotent: true,
+            may_hold: true,
         }
     }
 }
@@ -72,29 +82,19 @@ impl<'a> PublishCall<'a> {
     }
 }
 
-/// What a batch has at each stage.
-#[derive(Debug)]
-struct Batch {
-    ticket: Arc<BatchTicket>,
-    /// How much of the producer's buffer its records take.
-    buffered_bytes: usize,
-    /// When its newest record fails, if no quota has held the partition back.
-    deadline: Instant,
-    records: u32,
+/// The memory into which a program writes a claimed record.
+pub(super) enum Draft {
+    /// The unused rest of the newest batch.
+    Rest(BatchWriter),
+    /// A batch with only this record.
+    Whole(BatchWriter),
 }
 
-impl Batch {
-    fn new(ticket: Arc<BatchTicket>, deadline: Instant) -> Self {
-        Self { ticket, buffered_bytes: 0, deadline, records: 0 }
+impl Draft {
+    pub fn writer(&mut self) -> &mut BatchWriter {
+        let (Self::Rest(writer) | Self::Whole(writer)) = self;
+        writer
     }
-}
-
-#[derive(Debug)]
-struct OpenBatch {
-    batch: Batch,
-    writer: BatchWriter,
-    /// Later records begin another batch, so that the first one's timeout is not put off for long.
-    takes_until: Instant,
 }
 
 #[derive(Debug)]
@@ -152,8 +152,13 @@ pub(super) struct PartitionSendQueue {
     /// Until when the newest batch waits for more records.
     lingers_until: Option<Instant>,
     coalescing: CoalescingWindow,
-    /// The size of the last sealed batch.
-    usual_bytes: usize,
+    growth: Growth,
+    /// The size of the batch that has taken the last record.
+    newest_bytes: usize,
+    /// What the producer has to pass to its helper after [`Self::poll_send`].
+    pub rework: Option<Rework>,
+    /// Whether a lack of descriptors explains a leader that cannot be reached.
+    pub lacks_descriptors: bool,
     hold: Arc<Hold>,
     /// How much of the producer's buffer this partition takes.
     buffered_bytes: usize,
@@ -197,7 +202,10 @@ impl PartitionSendQueue {
             commits_quickly: false,
             lingers_until: None,
             coalescing: CoalescingWindow::default(),
-            usual_bytes: 0,
+            growth: Growth::default(),
+            newest_bytes: 0,
+            rework: None,
+            lacks_descriptors: false,
             hold: Arc::clone(hold),
             buffered_bytes: 0,
             ended: EndedRecords::default(),
@@ -223,49 +231,108 @@ impl PartitionSendQueue {
     /// Adds a record. Returns its ticket, and whether it has begun a batch.
     #[inline]
     pub fn push(&mut self, call: &PublishCall<'_>, spares: &mut Spares) -> (RecordTicket, bool) {
-        let is_new = match self.open.back() {
-            Some(last) => {
-                last.writer.bytes() + call.bytes > self.batch_bytes_max || call.at > last.takes_until
-            }
-            None => true,
+        let is_new = if let Some(filling) = self.filling(call) {
+            filling.make_room(call.bytes, spares);
+            call.record.write(&mut filling.writer, call.wall_ms);
+            false
+        } else {
+            let mut writer = self.new_writer(call, spares);
+            call.record.write(&mut writer, call.wall_ms);
+            self.begin_batch(call.at, writer, spares);
+            true
         };
-        if is_new {
-            self.begin_batch(call, spares);
+        (self.count_record(call), is_new)
+    }
+
+    /// Returns memory for a record that [`Self::adopt`] may add later. The batches stay as they are, and may leave.
+    pub fn lend(&mut self, call: &PublishCall<'_>, spares: &mut Spares) -> Draft {
+        match self.filling(call) {
+            Some(filling) if filling.is_contended => {
+                Draft::Whole(BatchWriter::in_buffer(spares.buffer(batch::HEADER_BYTES + call.bytes)))
+            }
+            Some(filling) => {
+                filling.make_room(call.bytes, spares);
+                Draft::Rest(filling.writer.split_rest())
+            }
+            None => Draft::Whole(self.new_writer(call, spares)),
         }
-        let OpenBatch { batch, writer, .. } = self.open.back_mut().expect("there is one now");
-        let ticket = RecordTicket { batch: Arc::clone(&batch.ticket), index: batch.records };
+    }
+
+    /// Like [`Self::push`], without a copy. Returns the draft if the batches have changed so that it no longer fits.
+    pub fn adopt(
+        &mut self,
+        call: &PublishCall<'_>,
+        draft: Draft,
+        spares: &mut Spares,
+    ) -> Result<(RecordTicket, bool), Draft> {
+        let is_new = matches!(draft, Draft::Whole(_));
+        match (self.filling(call), draft) {
+            (Some(filling), Draft::Rest(rest)) if filling.writer.is_continued_by(&rest) => {
+                filling.writer.join(rest)
+            }
+            (None, Draft::Whole(writer)) => self.begin_batch(call.at, writer, spares),
+            (_, draft) => return Err(draft),
+        }
+        Ok((self.count_record(call), is_new))
+    }
+
+    /// Returns the newest batch, if it takes the record.
+    #[inline]
+    fn filling(&mut self, call: &PublishCall<'_>) -> Option<&mut Filling> {
+        let Body::Filling(last) = &mut self.open.back_mut()?.body else { return None };
+        (last.writer.bytes() + call.bytes <= self.batch_bytes_max && call.at <= last.takes_until)
+            .then_some(last)
+    }
+
+    #[inline]
+    fn count_record(&mut self, call: &PublishCall<'_>) -> RecordTicket {
+        let batch = &mut self.open.back_mut().expect("the record is in it").batch;
+        let ticket = batch.ticket.at(batch.records);
         batch.buffered_bytes += call.bytes;
         batch.records += 1;
         self.buffered_bytes += call.bytes;
+        self.newest_bytes = batch.buffered_bytes;
         let deadline_ns =
             (call.at.as_nanos() + self.patience_ns).saturating_sub(self.throttled.as_nanos() as u64);
         batch.deadline = Instant::from_nanos(deadline_ns);
-        call.record.write(writer, call.wall_ms);
-        (ticket, is_new)
+        self.growth.on_record(call.at);
+        ticket
     }
 
     #[inline(never)]
-    fn begin_batch(&mut self, call: &PublishCall<'_>, spares: &mut Spares) {
-        let SendOptions { timeout, linger, .. } = self.options;
+    fn new_writer(&self, call: &PublishCall<'_>, spares: &mut Spares) -> BatchWriter {
         // A batch tends to be about as large as the one before it, and growing it would copy its records again.
-        let before = self.open.back().map_or(self.usual_bytes, |last| last.writer.bytes());
-        let expected = (call.bytes + before + before / 2).min(self.batch_bytes_max.max(call.bytes));
+        let expected = self.newest_bytes.min(self.batch_bytes_max);
+        BatchWriter::in_buffer(spares.buffer(expected.max(batch::HEADER_BYTES + call.bytes)))
+    }
+
+    #[inline(never)]
+    fn begin_batch(&mut self, now: Instant, writer: BatchWriter, spares: &mut Spares) {
+        let SendOptions { timeout, linger, .. } = self.options;
         self.open.push_back(OpenBatch {
             batch: Batch::new(spares.ticket(self.index, &self.hold), Instant::ZERO),
-            writer: BatchWriter::in_buffer(spares.buffer(batch::HEADER_BYTES + expected)),
-            takes_until: call.at + linger + timeout / 32,
+            body: Body::Filling(Filling::new(writer, now + linger + timeout / 32)),
         });
-        self.lingers_until = (!linger.is_zero()).then(|| call.at + linger);
+        self.lingers_until = (!linger.is_zero()).then(|| now + linger);
+        if linger < GROWTH_MAX {
+            self.growth.on_batch(now);
+        }
+    }
+
+    /// Whether the newest batch has just grown for long enough. Its caller sees that before any timer does.
+    #[inline]
+    pub fn has_grown(&mut self, now: Instant) -> bool {
+        self.growth.until.take_if(|until| *until <= now).is_some()
     }
 
     /// Lets the newest batch go without waiting for more records. Returns whether it may have waited.
     pub fn end_linger(&mut self) -> bool {
-        self.coalescing.end() | self.lingers_until.take().is_some()
+        self.end_hold() | self.lingers_until.take().is_some()
     }
 
-    /// Ends the coalescing, but not the linger.
-    pub fn end_hold(&mut self) {
-        self.coalescing.end();
+    /// Ends the coalescing and the growth, but not the linger.
+    pub fn end_hold(&mut self) -> bool {
+        self.coalescing.end() | self.growth.end()
     }
 
     pub fn buffered_bytes(&self) -> usize {
@@ -295,7 +362,13 @@ impl PartitionSendQueue {
 
     fn coalesces_until(&self, now: Instant) -> Option<Instant> {
         let repeats = |of: &SealedBatch| matches!(of.stage, Stage::Unsent | Stage::Refused(_));
-        self.coalescing.holds_until(now).filter(|_| self.open.len() == 1 && !self.sealed.iter().any(repeats))
+        let until = self.coalescing.holds_until(now).max(self.growth.until.filter(|until| now < *until));
+        until.filter(|_| self.options.may_hold && self.is_next_filling() && !self.sealed.iter().any(repeats))
+    }
+
+    /// Whether the batch that leaves next still takes records.
+    fn is_next_filling(&self) -> bool {
+        self.open.len() == 1 && matches!(self.open[0].body, Body::Filling(_))
     }
 
     /// Returns the next batch for the leader of `epoch`, with the number of this attempt. Call it until it has none.
@@ -324,28 +397,48 @@ impl PartitionSendQueue {
         self.lingers_until.take_if(|until| *until <= now);
         // Else a fast caller's records would leave one by one, and each would cost as much as a batch.
         let awaits_answer = self.commits_quickly && !self.sealed.is_empty();
-        let is_ready = self.open.len() > usize::from(self.lingers_until.is_some() || awaits_answer);
-        // If the leader refuses a batch after a doubtful attempt, those behind it could not be numbered anew.
-        if self.sealed.iter().any(|of| of.bytes.len() > self.limit) {
+        let is_ready = !(self.is_next_filling() && (self.lingers_until.is_some() || awaits_answer));
+        // If the leader refuses a batch after a doubtful attempt, those behind it could not be numbered anew. After
+        // any other refusal, they would be written again.
+        if self.sealed.iter().any(|of| of.bytes.len() > self.limit || of.batch.is_suspect) {
             return None;
         }
         if !is_ready || self.sealed.len() >= IN_FLIGHT_MAX || self.gap.is_some() || self.needs_identity() {
             return None;
         }
-        let OpenBatch { batch, writer, .. } = self.open.pop_front()?;
+        let (writer, attributes) = self.take_next_body()?;
+        let batch = self.open.pop_front()?.batch;
         let (records, base_sequence) = (writer.records(), Sequence(self.sequence));
         assert_eq!(records, batch.records, "each accepted record is in its batch");
         self.sequence = self.sequence.wrapping_add(records) & i32::MAX as u32;
-        self.usual_bytes = writer.bytes();
         self.coalescing.on_sent(now);
         if self.sealed.is_empty() {
             self.moved_at = now;
         }
         let producer = self.identity.map(|(id, epoch)| BatchProducer { id, epoch, base_sequence });
-        let bytes = writer.finish_with(self.options.codec, producer);
+        let bytes = writer.finish(attributes, producer);
         let stage = Stage::Unsent;
         self.sealed.push_back(SealedBatch { batch, bytes, sealed_at: now, stage, is_doubtful: false });
         Some(self.sealed.len() - 1)
+    }
+
+    /// Returns the records of the oldest open batch, unless the helper has to work on them first.
+    fn take_next_body(&mut self) -> Option<(BatchWriter, Attributes)> {
+        let (next, codec) = (self.open.front_mut()?, self.options.codec);
+        match std::mem::replace(&mut next.body, Body::WithHelper) {
+            Body::Filling(Filling { writer, .. }) | Body::Closed(writer) if codec == Compression::None => {
+                Some((writer, Attributes::default()))
+            }
+            Body::Compressed(writer, attributes) => Some((writer, attributes)),
+            Body::WithHelper => None,
+            body => {
+                let open = OpenBatch { batch: next.batch.clone(), body };
+                let earlier =
+                    self.rework.replace(Rework { open, codec, batch_bytes_max: self.batch_bytes_max });
+                assert!(earlier.is_none(), "the producer passes each batch on");
+                None
+            }
+        }
     }
 
     pub fn on_answer(&mut self, now: Instant, attempt: u32, answer: Result<Appended, PartitionError>) {
@@ -364,6 +457,9 @@ impl PartitionSendQueue {
                 let until = self.throttled_until.max(now + appended.throttle);
                 self.throttled += until - self.throttled_until.max(now);
                 self.throttled_until = until;
+                if sealed.batch.ticket.interest.is_awaited() {
+                    self.growth.end();
+                }
                 self.coalescing.on_answered(
                     now,
                     &sealed.batch.ticket.interest,
@@ -490,64 +586,30 @@ impl PartitionSendQueue {
     fn reopen(&mut self, flaw: Option<PartitionError>) {
         while let Some(sealed) = self.sealed.pop_back() {
             let flaw = flaw.filter(|_| self.sealed.is_empty());
-            for part in self.split(&sealed, flaw).into_iter().rev() {
-                self.open.push_front(part);
-            }
+            self.open.push_front(OpenBatch { batch: sealed.batch, body: Body::Reopened(sealed.bytes, flaw) });
         }
         self.raise_epoch();
     }
 
-    /// Writes the records of a batch into as many open ones as the size limit needs, and halves it if it has a
-    /// `flaw`. Missing keys need no search, which would take round trips for each, so those records fail here.
-    fn split(
-        &mut self,
-        SealedBatch { batch: whole, bytes, .. }: &SealedBatch,
-        flaw: Option<PartitionError>,
-    ) -> Vec<OpenBatch> {
-        let (header, mut unpacked) = (batch::parse_header(bytes).expect("it was written here"), Vec::new());
-        let plain =
-            batch::plain_records(&header, bytes, usize::MAX, &mut unpacked).expect("it was written here");
-        let (mut parts, mut tickets) = (Vec::<OpenBatch>::new(), Vec::<(u32, RecordTicket)>::new());
-        let records_max = flaw.map_or(u32::MAX, |_| whole.records.div_ceil(2));
-        let mut keyless = Batch::new(BatchTicket::new(self.index, &self.hold), whole.deadline);
-        for (index, record) in (0..).zip(batch::Records::new(&header, plain)) {
-            let record = record.expect("it was written here");
-            let (key, value, timestamp_ms) =
-                (record.key, record.value, Some(header.timestamp_ms(record.timestamp_delta_ms)));
-            let record =
-                Record { key, value, headers: record.headers().collect(), partition: None, timestamp_ms };
-            let is_full = |last: &OpenBatch| {
-                last.writer.records() == records_max
-                    || last.writer.bytes() + record.bytes() > self.batch_bytes_max
-            };
-            let batch = if key.is_none() && flaw == Some(PartitionError::KeyMissing) {
-                &mut keyless
-            } else {
-                if parts.last().is_none_or(is_full) {
-                    let batch = Batch::new(BatchTicket::new(self.index, &self.hold), whole.deadline);
-                    parts.push(OpenBatch {
-                        batch,
-                        writer: BatchWriter::default(),
-                        takes_until: Instant::ZERO,
-                    });
+    /// Takes a batch back from the helper, unless it has failed meanwhile.
+    pub fn on_reworked(&mut self, Reworked(ticket, change): Reworked) {
+        let Some(place) = self.open.iter().position(|of| Arc::ptr_eq(&of.batch.ticket, &ticket)) else {
+            return;
+        };
+        match change {
+            Change::Compressed(body) => self.open[place].body = body,
+            Change::Split { parts, keyless, runs } => {
+                self.open.remove(place);
+                parts.into_iter().rev().for_each(|part| self.open.insert(place, part));
+                if keyless.records > 0 {
+                    self.fail(
+                        &keyless,
+                        Error::from(PartitionError::KeyMissing).about(&self.topic, self.index),
+                    );
                 }
-                let last = parts.last_mut().expect("there is one now");
-                record.write(&mut last.writer, 0);
-                &mut last.batch
-            };
-            if tickets.last().is_none_or(|(_, run)| !Arc::ptr_eq(&run.batch, &batch.ticket)) {
-                tickets.push((index, batch.ticket.at(batch.records)));
+                ticket.split(runs, &mut self.ended.woken);
             }
-            batch.buffered_bytes += record.bytes();
-            batch.records += 1;
         }
-        let records: u32 = parts.iter().map(|part| part.writer.records()).sum();
-        assert_eq!(records + keyless.records, whole.records, "a split keeps or fails every record");
-        if keyless.records > 0 {
-            self.fail(&keyless, Error::from(PartitionError::KeyMissing).about(&self.topic, self.index));
-        }
-        whole.ticket.split(tickets, &mut self.ended.woken);
-        parts
     }
 
     /// Returns when the oldest record times out.
@@ -577,6 +639,9 @@ impl PartitionSendQueue {
 
     fn last_refusal(&self) -> Option<Error> {
         self.last_error.map(|refusal| match refusal {
+            PartitionError::NotOwned if self.lacks_descriptors => {
+                Error::from(refusal).reworded(NO_DESCRIPTORS)
+            }
             PartitionError::NotOwned => {
                 Error::from(refusal).reworded("the partition has no leader that can be reached")
             }
@@ -611,7 +676,7 @@ impl PartitionSendQueue {
     pub fn last(&self) -> impl Iterator<Item = Delivery> {
         let sealed = self.sealed.iter().map(|of| (&of.batch, of.batch.records));
         // Acknowledgements may come in any order.
-        let open = self.open.iter().rev().take(IN_FLIGHT_MAX).map(|of| (&of.batch, of.writer.records()));
+        let open = self.open.iter().rev().take(IN_FLIGHT_MAX).map(|of| (&of.batch, of.batch.records));
         sealed.chain(open).map(|(batch, records)| Delivery::new(&batch.ticket, records - 1))
     }
 }

@@ -39,7 +39,13 @@ impl Rig {
 
     /// Returns the epoch, base sequence and record count of the batches that go now.
     fn sent(&mut self) -> Vec<(u16, u32, u32)> {
-        let headers = std::iter::from_fn(|| self.queue.poll_send(self.now, self.leader));
+        let headers = std::iter::from_fn(|| {
+            loop {
+                let sent = self.queue.poll_send(self.now, self.leader);
+                let Some(rework) = self.queue.rework.take() else { return sent };
+                self.queue.on_reworked(rework.run());
+            }
+        });
         let headers = headers.map(|(_, bytes)| batch::parse_header(&bytes).unwrap());
         headers
             .map(|of| (of.producer.unwrap().epoch.0, of.producer.unwrap().base_sequence.0, of.records))
@@ -409,8 +415,60 @@ fn deliveries_follow_their_records_through_a_split_and_a_denial() {
             Some(error) => rig.refuse(attempt, error),
             None => rig.ack(attempt, 0),
         }
-        std::mem::take(&mut rig.queue.ended.woken).wake();
         rig.sent();
+        std::mem::take(&mut rig.queue.ended.woken).wake();
         assert_eq!(next(), reported);
     }
+}
+
+#[test]
+fn a_batch_grows_only_while_its_caller_keeps_enqueuing() {
+    let us = Duration::from_micros;
+    for (may_hold, gap, pause, is_held) in
+        [(true, 1, 0, true), (false, 1, 0, false), (true, 5, 0, false), (true, 1, 101, false)]
+    {
+        let mut rig = Rig::new(SendOptions { may_hold, ..SendOptions::default() });
+        for _ in 0..100 {
+            rig.push();
+            rig.pass(us(gap));
+        }
+        assert_eq!(rig.sent(), [(0, 0, 100)]);
+        rig.ack(1, 0);
+        rig.pass(us(pause));
+        let next = rig.push();
+        assert_eq!((rig.queue.holds(rig.now), rig.queue.holds(rig.now + GROWTH_MAX)), (is_held, false));
+        assert!(next.try_recv().is_none() && !rig.queue.holds(rig.now));
+    }
+}
+
+#[test]
+fn a_refused_batch_is_split_by_the_helper_and_may_time_out_there() {
+    let mut rig = Rig::new(SendOptions::default());
+    let deliveries = [rig.push(), rig.push()];
+    rig.sent();
+    rig.refuse(1, PartitionError::InvalidTimestamp);
+    assert!(rig.queue.poll_send(rig.now, LEADER).is_none());
+    let rework = rig.queue.rework.take().unwrap();
+    rig.pass(SendOptions::default().timeout);
+    rig.push();
+    rig.queue.on_reworked(rework.run());
+    assert_eq!(deliveries.map(outcome), [Some(Err(Outcome::NotWritten)); 2]);
+    assert_eq!(rig.sent(), [(1, 0, 1)]);
+}
+
+#[test]
+fn a_claimed_value_is_sent_from_where_it_was_written() {
+    let (mut rig, mut spares, record) = (Rig::known(), Spares::new(1 << 20), Record::new("x"));
+    let call = PublishCall::new(&record, rig.now, 5);
+    let places = [(); 3].map(|()| {
+        drop(rig.queue.lend(&call, &mut spares));
+        let mut draft = rig.queue.lend(&call, &mut spares);
+        let value = draft.writer().push_blank(5, None, 1, &[]);
+        let place = draft.writer().buffer()[value].as_ptr();
+        assert!(rig.queue.adopt(&call, draft, &mut spares).is_ok());
+        place
+    });
+    let (_, sent) = rig.queue.poll_send(rig.now, LEADER).unwrap();
+    let records = batch::Records::new(&batch::parse_header(&sent).unwrap(), &sent[batch::HEADER_BYTES..]);
+    assert_eq!(Vec::from_iter(records.map(|record| record.unwrap().value.unwrap().as_ptr())), places);
 }

@@ -481,8 +481,8 @@ fn a_record_in_flight_alone_needs_no_memory() {
         };
         publish();
         let allocated = allocation_counter::measure(publish);
-        // The shard's mailbox allocates a block for 31 messages. The rest is left for what happens once, such as timers.
-        assert!(allocated.count_total <= RECORDS / 31 + 40, "{allocated:?}");
+        // Some are left for what happens once, such as a further ticket.
+        assert!(allocated.count_total <= 15, "{allocated:?}");
     });
 }
 

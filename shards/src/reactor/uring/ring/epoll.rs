@@ -17,7 +17,6 @@ use std::time::Duration;
 use io_uring::types::BufRingEntry;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::io::Errno;
-use rustix::thread::CpuSet;
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
 use super::file_threads::FileThreads;
@@ -26,6 +25,7 @@ use super::{
     Completion, CompletionKind, CompletionTag, KernelFeatures, RingCounters, RingWait, error_of, syscalls,
 };
 use crate::reactor::clock;
+use crate::reactor::file_cores::FileCores;
 use crate::time::Instant;
 
 /// The most events that one `epoll_wait` returns.
@@ -102,7 +102,7 @@ impl Epoll {
     pub const OFFERED: KernelFeatures =
         KernelFeatures { accept_multi: true, recv_multi: true, msg_ring: false, write_and_flush: true };
 
-    pub fn new(file_cores: Option<CpuSet>) -> io::Result<Self> {
+    pub fn new(file_cores: Option<FileCores>) -> io::Result<Self> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
         let files = FileThreads::new(file_cores, None)?;

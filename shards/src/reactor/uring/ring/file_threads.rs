@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
 use crossbeam_queue::ArrayQueue;
-use rustix::thread::CpuSet;
 
 use super::operation::{FileCall, FileThreadPool};
 use super::{Completion, CompletionTag, syscalls};
 use crate::reactor::bell::SleepFlag;
+use crate::reactor::file_cores::FileCores;
 use crate::reactor::mailbox::Doorbell;
 
 const POOLS: [(FileThreadPool, &str); 3] = [
@@ -65,12 +65,12 @@ struct PoolState {
 pub(super) struct FileThreads {
     queues: Arc<FileThreadQueues>,
     pools: [PoolState; POOLS.len()],
-    cores: Option<CpuSet>,
+    cores: Option<FileCores>,
 }
 
 impl FileThreads {
     /// Completions signal the `shard`'s doorbell, or else ring one of their own.
-    pub fn new(cores: Option<CpuSet>, shard: Option<Arc<Doorbell>>) -> io::Result<Self> {
+    pub fn new(cores: Option<FileCores>, shard: Option<Arc<Doorbell>>) -> io::Result<Self> {
         let queues = FileThreadQueues {
             jobs: POOLS.map(|_| ArrayQueue::new(IN_FLIGHT_MAX)),
             done: ArrayQueue::new(POOLS.len() * IN_FLIGHT_MAX),
@@ -155,6 +155,8 @@ impl FileThreads {
         let builder = thread::Builder::new().name(POOLS[pool as usize].1.into()).stack_size(STACK_BYTES);
         let thread = builder.spawn(move || {
             if let Some(cores) = cores {
+                let cores =
+                    if matches!(pool, FileThreadPool::Background) { cores.chores } else { cores.urgent };
                 // A refusal leaves the thread on its shard's core.
                 let _ = rustix::thread::sched_setaffinity(None, &cores);
             }

@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use io_uring::types::BufRingEntry;
-use rustix::thread::CpuSet;
 
+use crate::reactor::file_cores::FileCores;
 use crate::reactor::lifecycle::StartError;
 use crate::reactor::mailbox::Doorbell;
 use epoll::Epoll;
@@ -228,7 +228,7 @@ impl Ring {
     pub fn uring(
         kernel_use: KernelUse,
         sleep: SleepMode,
-        file_cores: Option<CpuSet>,
+        file_cores: Option<FileCores>,
         doorbell: Arc<Doorbell>,
     ) -> Result<Self, StartError> {
         let (uring, offered) = uring::set_up(kernel_use, sleep)?;
@@ -243,7 +243,7 @@ impl Ring {
     /// # Errors
     ///
     /// Fails if the process has no descriptors or threads left.
-    pub fn epoll(kernel_use: KernelUse, file_cores: Option<CpuSet>) -> Result<Self, StartError> {
+    pub fn epoll(kernel_use: KernelUse, file_cores: Option<FileCores>) -> Result<Self, StartError> {
         let epoll = Epoll::new(file_cores).map_err(|error| StartError::Resources { error })?;
         Ok(Self::new(RingBackend::Epoll(Box::new(epoll)), Epoll::OFFERED, kernel_use))
     }

@@ -20,6 +20,7 @@ use super::{
     Completion, CompletionKind, CompletionTag, KernelFeatures, KernelUse, RingCounters, RingWait, SleepMode,
 };
 use crate::reactor::clock;
+use crate::reactor::file_cores::FileCores;
 use crate::reactor::lifecycle::StartError;
 use crate::refusals::Feature;
 
@@ -103,13 +104,13 @@ impl Uring {
         uring: IoUring,
         kernel_use: KernelUse,
         threads: FileThreads,
-        file_cores: Option<CpuSet>,
+        file_cores: Option<FileCores>,
     ) -> Self {
         // A refusal only leaves the kernel's own bound in place.
         let _ = uring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX, WORKERS_MAX]);
         if let Some(cores) = file_cores {
             // On older kernels, workers would run on other shards' cores too.
-            let _ = uring.submitter().register_iowq_aff(&to_libc(&cores));
+            let _ = uring.submitter().register_iowq_aff(&to_libc(&cores.urgent));
         }
         let mut idle_flags = EnterFlags::GETEVENTS;
         idle_flags.set(

@@ -1,10 +1,10 @@
 //! The records that simulated programs publish: good ones, those at the topic's limit, and those that it refuses.
 
 use highwater::Reason;
-use highwater::api::Record;
+use highwater::api::{Delivery, Producer, Record};
 
 use super::logs::{self, LABEL_BYTES, Label};
-use crate::cluster::apps::env::TaskEnv;
+use crate::cluster::apps::env::{MS, TaskEnv};
 
 /// What a batch needs beside the value of its only record, if that has 64 to 8,000 bytes.
 const OVERHEAD_BYTES: usize = 70;
@@ -41,6 +41,21 @@ impl Draft {
         }
         let timestamp_ms = env.pick(&[None, None, Some(-2), Some(i64::MAX)]);
         Self { has_key: timestamp_ms.is_some(), timestamp_ms, flaw: Some(Reason::RecordRefused), ..good }
+    }
+
+    /// Enqueues the record as it is or through a claim, during which its batch may leave. Some claims are abandoned.
+    pub async fn try_enqueue(&self, env: &TaskEnv, producer: &Producer, partition: u32) -> Option<Delivery> {
+        let record = self.record().partition(partition);
+        if env.chance(400) {
+            return producer.try_enqueue(record).ok();
+        }
+        let _rival = env.chance(100).then(|| producer.try_claim(record.clone(), 9));
+        let mut claim = producer.try_claim(record, self.value.len()).ok()?;
+        if env.chance(100) {
+            env.sleep(MS * env.below(8) as u32).await;
+        }
+        claim.value_mut().copy_from_slice(&self.value);
+        env.chance(900).then(|| claim.commit())
     }
 
     pub fn record(&self) -> Record<'_> {

@@ -30,8 +30,8 @@ impl Handles {
         defaults: TopicDefaults,
     ) -> Self {
         let control = asking(requests, |request, reply| (request, reply));
-        let (gates, remote, stop) = Default::default();
-        Self(Arc::new(HandleEnv { node, images, gates, control, defaults, world, remote, stop }))
+        let (gates, remote, stop, pools) = Default::default();
+        Self(Arc::new(HandleEnv { node, images, gates, control, defaults, world, remote, stop, pools }))
     }
 
     /// For a process without a node, which dials these addresses first.

@@ -52,6 +52,7 @@ impl Member {
         let env = &program.env;
         let builder =
             program.handles.group(group, ORDERS).from(env.pick(&[Start::Earliest, Start::TimestampMs(0)]));
+        let builder = if env.chance(200) { builder.records_max(env.pick(&[2, 7])) } else { builder };
         let is_impatient = env.strikes(300);
         let joined =
             if is_impatient { builder.max_poll_interval(MS * env.pick(&[500, 2000])) } else { builder }

@@ -279,6 +279,7 @@ impl Stream {
             3000,
             1 << 20,
         ]));
+        let builder = if env.chance(150) { builder.never_hold() } else { builder };
         let producer = match if is_leader_only { builder.leader_only() } else { builder }.open() {
             Ok(producer) => producer,
             Err(error) => return program.expect("a producer", &error, &[]),
@@ -286,9 +287,10 @@ impl Stream {
         env.tell(|| format!("{program} opens {settings:?}"));
         let (mut waits, mut dropped) = (Vec::new(), Vec::new());
         while program.is_loading() && !env.chance(40) {
-            for _ in 0..env.pick(&[1, 1, 3, 10]) {
+            // A long burst lets batches grow.
+            for _ in 0..if env.chance(10) { 60 } else { env.pick(&[1, 1, 3, 10]) } {
                 let (id, partition, draft) = self.draw(settings);
-                let (record, called) = (draft.record().partition(partition), env.now());
+                let (record, mut called) = (draft.record().partition(partition), env.now());
                 let outcome = match env.below(8) {
                     0 => match program.wait("room", producer.enqueue(record)).await {
                         Ok(delivery) => {
@@ -298,14 +300,15 @@ impl Stream {
                         }
                         Err(error) => std::future::ready(Err(error)).boxed(),
                     },
-                    1 => match producer.try_enqueue(record) {
-                        Ok(delivery) => {
+                    1 | 2 => match draft.try_enqueue(env, &producer, partition).await {
+                        Some(delivery) => {
+                            called = env.now();
                             program.watch("a record", delivery.clone());
                             let mut deliveries = Deliveries::new();
                             deliveries.push(delivery, ());
                             async move { deliveries.next().await.1 }.boxed()
                         }
-                        Err(_) => {
+                        None => {
                             self.sent.borrow_mut()[id].fate = Fate::NotWritten;
                             continue;
                         }
@@ -486,6 +489,7 @@ impl Stream {
         ]);
         let builder =
             program.handles.consumer(self.kind.topic()).from(start).ahead_bytes(env.pick(&[1, 1 << 20]));
+        let builder = if env.chance(300) { builder.records_max(env.pick(&[1, 2, 7])) } else { builder };
         let builder = if reads_idle { builder.topic(IDLE) } else { builder };
         let mut consumer = match if env.chance(300) { builder.partitions(&[1, 0]) } else { builder }.open() {
             Ok(consumer) => consumer,
@@ -503,7 +507,11 @@ impl Stream {
                 if env.chance(restlessness) {
                     self.fidget(&program, &mut consumer, &mut own, &mut paused).await;
                 }
-                let Some(outcome) = program.glance(consumer.next()).await else { continue };
+                let outcome = match env.chance(300).then(|| consumer.try_recv()).flatten() {
+                    None => program.glance(consumer.next()).await,
+                    ready => ready,
+                };
+                let Some(outcome) = outcome else { continue };
                 outcome
             } else {
                 std::mem::take(&mut paused).into_iter().for_each(|partition| consumer.resume(partition));

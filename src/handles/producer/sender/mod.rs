@@ -1,13 +1,18 @@
 //! What the clones of a producer share: its buffer, the calls that wait for room, and a queue for each partition.
 //!
-//! One lock guards all of it. A shard needs that lock to report the result of an append, but must never block. So it
-//! puts the result in an inbox, and empties that only if `try_lock` succeeds. Otherwise the lock's holder does: every
-//! thread looks at the inbox after unlocking. The program's wakers run only then too, since they may publish.
+//! One lock guards all of it. Shards and helper threads must never wait for that lock. So they leave a notice, and handle
+//! it only if `try_lock` succeeds. Otherwise the lock's holder does: every thread looks for notices after unlocking.
+//! The program's wakers run only then too, since they may publish.
 
 #![expect(clippy::disallowed_types, reason = "driver: publishing threads share the batches")]
 
+mod claim;
+mod notices;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -15,43 +20,65 @@ use futures_util::future::BoxFuture;
 use highwater_services::keys::of_key;
 use highwater_shards::batch::Compression;
 use highwater_shards::ids::PartitionIndex;
-use highwater_shards::mail::{Acks, Answer, Op, PartitionError, Token};
+use highwater_shards::mail::{Acks, Op, PartitionError, Token};
+use highwater_shards::reactor::outside::is_shard_thread;
+use highwater_shards::reactor::passing::{SpillQueue, WorkFlag};
 use highwater_shards::time::Instant;
 use tokio::sync::{oneshot, watch};
 
+pub use self::claim::Claim;
+use self::notices::{Due, Notice, Notifier};
 use super::delivery::{Delivery, Hold, RecordTicket, Woken};
 use super::failures::Failures;
+use super::index_set::IndexSet;
 use super::line::{Fill, Lines, NO_SHARE, Spot};
-use super::lock::{lock, try_lock};
+use super::lock::{lock, lock_soon};
+use super::overflow::Overflow;
 use super::send_queue::{PartitionSendQueue, PublishCall, SendOptions, too_large};
 use super::spares::Spares;
 use crate::coalescing;
+use crate::errands::{Errands, slots_for};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::handle_env::{HandleEnv, ProducerIdAndEpoch};
-use crate::inbox::{InboxOwner, ResponseInbox};
 use crate::metadata::image::{Image, Topic};
+use crate::pool::NO_DESCRIPTORS;
 use crate::record::{OwnedRecord, Record, negative_timestamp};
 use crate::routes::LeaderRoutes;
 use crate::stop::{AcceptedWork, Undone};
-use crate::timer::Timer;
+use crate::timer::Alarm;
+use crate::world::Helper;
 
 /// How long a batch may wait for replication before it is sent again.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Backoff after a failure to get a producer id.
 const IDENTITY_RETRY: Duration = Duration::from_millis(20);
-/// How often the spare memory is freed, so that an idle producer keeps none.
+/// Spare memory that was not needed for so long is freed, so that an idle producer keeps none.
 const SPARES_KEPT_FOR: Duration = Duration::from_secs(60);
 /// A record without a key goes to one of so many next partitions.
 const CANDIDATES_MAX: usize = 32;
 /// A `Remote` may not have heard of a raised limit yet, so it lets the leader judge records up to this size.
 const JUDGED_BYTES_MAX: usize = 8 << 20;
+/// Even a producer with a small buffer may keep so much spare memory.
+const SPARE_BYTES_MIN: usize = 4 << 20;
+/// Notices wait only while the lock is held.
+const NOTICE_SLOTS_MAX: usize = 64;
+
+/// Counts the producers that compress, to spread them over the helper threads.
+static COMPRESSING: AtomicUsize = AtomicUsize::new(0);
 
 pub(super) struct Sender {
     this: Weak<Self>,
     topic: Arc<str>,
     env: Arc<HandleEnv>,
     routes: LeaderRoutes,
-    inbox: Arc<ResponseInbox>,
+    reworks: Arc<Errands<Notifier>>,
+    notices: SpillQueue<Notice>,
+    has_notices: WorkFlag,
+    /// The engine's threads hold this lock only for a swap. `has_overflow` changes under it.
+    overflow: Mutex<Overflow>,
+    has_overflow: AtomicBool,
+    /// How much any record could add to the buffer when the lock was last free.
+    sure_room_bytes: AtomicUsize,
     acks: Acks,
     buffer_bytes: usize,
     options: SendOptions,
@@ -64,7 +91,7 @@ pub(super) struct Sender {
 #[derive(Default)]
 struct State {
     /// Each partition's queue, and its timer.
-    queues: Vec<(PartitionSendQueue, Option<Timer>)>,
+    queues: Vec<(PartitionSendQueue, Option<Alarm>)>,
     /// Has seen the metadata from which `limit` and the number of queues were taken.
     images: Option<watch::Receiver<Arc<Image>>>,
     /// The topic's `max.message.bytes`.
@@ -74,19 +101,23 @@ struct State {
     wall_ms_until: Instant,
     fill: Fill,
     spares: Spares,
-    spares_timer: Option<Timer>,
+    spares_timer: Option<Alarm>,
     /// The records that wait for room, and the flushes that wait for earlier ones of those.
     lines: Lines<WaitingRecord>,
     flushes: BTreeMap<u64, oneshot::Sender<Vec<Delivery>>>,
     last_call: u64,
-    line_timer: Option<Timer>,
+    line_timer: Option<Alarm>,
     /// Whether anything has changed that may give a waiting call its turn.
     may_admit: bool,
     /// A `Remote` has asked for the topic's partitions after the calls up to this number, and may be asking again.
     looked_up: u64,
     is_looking_up: bool,
-    /// The partitions that are coalescing.
-    held: Vec<usize>,
+    /// The partitions that have records, and those of them that are coalescing or growing.
+    busy: IndexSet,
+    held: IndexSet,
+    /// The number of `try_` calls, and the empty overflow that replaces one with records.
+    tries: u64,
+    next_overflow: Overflow,
     /// The longest time for which a quota has held a partition back.
     throttled: Duration,
     /// The partition that receives records without a key. It advances with each new batch.
@@ -168,27 +199,36 @@ impl Sender {
         options: SendOptions,
     ) -> Result<Arc<Self>> {
         let sender = Arc::new_cyclic(|this: &Weak<Self>| {
-            let inbox = ResponseInbox::new(this.clone() as Weak<dyn InboxOwner>);
-            let (routes, name) =
-                (LeaderRoutes::new(topic, &env, Arc::clone(&inbox) as _), Arc::clone(&topic.name));
+            let (notifier, slots) = (Notifier(this.clone()), slots_for(topic.partitions.len()));
+            // Splits are rare, so they need no thread of their own.
+            let compresses = options.codec != Compression::None;
+            let helper =
+                Helper::Batches(if compresses { COMPRESSING.fetch_add(1, Ordering::Relaxed) } else { 0 });
             Self {
                 this: this.clone(),
-                topic: name,
+                topic: Arc::clone(&topic.name),
+                routes: LeaderRoutes::new(topic, &env, Arc::new(notifier.clone())),
+                reworks: Errands::new(&env.world, helper, slots, notifier),
                 env,
-                routes,
-                inbox,
+                notices: SpillQueue::new(slots.min(NOTICE_SLOTS_MAX)),
+                has_notices: WorkFlag::default(),
+                overflow: Mutex::default(),
+                has_overflow: AtomicBool::new(false),
+                sure_room_bytes: AtomicUsize::new(0),
                 acks,
                 buffer_bytes,
                 options,
                 hold: Arc::default(),
                 reported: AtomicU64::new(0),
-                state: Mutex::new(State { spares: Spares::new(buffer_bytes / 4), ..State::default() }),
+                state: Mutex::new(State {
+                    spares: Spares::new(buffer_bytes.max(SPARE_BYTES_MIN)),
+                    ..State::default()
+                }),
             }
         });
         sender.env.stop.register(&sender)?;
-        let this = Arc::downgrade(&sender);
-        let release = move || this.upgrade().map_or((), |this| this.with(|state| this.end_holds(state)));
-        sender.hold.release.get_or_init(|| coalescing::waker(release));
+        let notifier = Notifier(Arc::downgrade(&sender));
+        sender.hold.release.get_or_init(|| coalescing::waker(move || notifier.send(Notice::Awaited)));
         sender.with(|state| {
             sender.apply_topic(state, topic, &sender.env.image());
             state.images.insert(sender.env.images.clone()).mark_changed();
@@ -201,7 +241,12 @@ impl Sender {
 
     /// Enqueues a record, unless it would have to wait for room.
     pub fn try_push(&self, record: &Record<'_>) -> Option<RecordTicket> {
-        self.with(|state| {
+        let state = match self.lock_or_overflow(record) {
+            Ok(state) => state,
+            Err(ticket) => return Some(ticket),
+        };
+        self.with_locked(state, |state| {
+            self.count_try(state);
             let call = self.call(state, record);
             let index = self.partition_of(state, &call);
             self.push_if_room(state, index, &call)
@@ -210,7 +255,12 @@ impl Sender {
 
     /// Enqueues a record, or gives it a place in its partition's line.
     pub fn push(self: &Arc<Self>, record: &Record<'_>) -> Result<RecordTicket, Place<RecordTicket>> {
-        self.with(|state| {
+        let state = match is_shard_thread().then(|| self.lock_or_overflow(record)) {
+            Some(Ok(state)) => state,
+            Some(Err(ticket)) => return Ok(ticket),
+            None => lock(&self.state),
+        };
+        self.with_locked(state, |state| {
             let call = self.call(state, record);
             let index = self.partition_of(state, &call);
             // A `Remote` may not have heard of a new partition yet.
@@ -287,43 +337,65 @@ impl Sender {
         });
     }
 
-    /// Runs `work` under the lock, and then handles the answers that have come meanwhile.
+    /// Runs `work` under the lock, and then handles the notices that have come meanwhile.
     #[inline]
     fn with<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = lock(&self.state);
+        self.with_locked(lock(&self.state), work)
+    }
+
+    #[inline]
+    fn with_locked<T>(&self, mut state: MutexGuard<'_, State>, work: impl FnOnce(&mut State) -> T) -> T {
+        // Earlier records of this thread may be there.
+        if self.has_overflow.load(Ordering::Relaxed) {
+            self.take_overflow(&mut state, lock(&self.overflow));
+        }
         let outcome = work(&mut state);
         if self.release(state) {
-            self.on_answers();
+            self.serve_notices();
         }
         outcome
     }
 
-    /// Lets in who has room now, and unlocks. Returns whether the caller has to look at the inbox.
-    #[inline]
-    fn release(&self, state: MutexGuard<'_, State>) -> bool {
-        let is_over = if state.may_admit || state.orphan.is_some() || !state.after_unlock.is_empty() {
-            self.release_with_work(state)
-        } else {
-            let is_over = state.ended.is_some();
-            drop(state);
-            is_over
-        };
-        fence(Ordering::SeqCst);
-        !self.inbox.is_empty() || (self.inbox.has_ended() && !is_over)
+    /// Takes the lock, or else leaves the record in the overflow, if it can.
+    #[inline(always)]
+    fn lock_or_overflow(&self, record: &Record<'_>) -> Result<MutexGuard<'_, State>, RecordTicket> {
+        match lock_soon(&self.state) {
+            Some(state) => Ok(state),
+            None => self.overflow(record).map_or_else(|| Ok(lock(&self.state)), Err),
+        }
     }
 
-    /// Returns whether the producer has ended.
+    /// Lets in who has room now, and unlocks. Returns whether the caller has to look for notices.
+    #[inline]
+    fn release(&self, state: MutexGuard<'_, State>) -> bool {
+        if state.may_admit || state.orphan.is_some() || !state.after_unlock.is_empty() {
+            self.release_with_work(state);
+        } else {
+            self.unlock(state);
+        }
+        self.has_notices.is_raised_after_unlock()
+    }
+
+    #[inline]
+    fn unlock(&self, state: MutexGuard<'_, State>) {
+        let room = if state.lines.is_empty() { state.fill.common_room() } else { 0 };
+        self.sure_room_bytes.store(room, Ordering::Relaxed);
+    }
+
+    fn sure_room(&self) -> usize {
+        self.sure_room_bytes.load(Ordering::Relaxed)
+    }
+
     #[inline(never)]
-    fn release_with_work(&self, mut state: MutexGuard<'_, State>) -> bool {
+    fn release_with_work(&self, mut state: MutexGuard<'_, State>) {
         while std::mem::take(&mut state.may_admit) {
             self.admit(&mut state);
         }
         let is_done = state.fill.used_bytes == 0 && state.lines.is_empty();
-        let (_orphan, is_over) = (state.orphan.take_if(|_| is_done), state.ended.is_some());
+        let _orphan = state.orphan.take_if(|_| is_done);
         let after_unlock = std::mem::take(&mut state.after_unlock);
-        drop(state);
+        self.unlock(state);
         after_unlock.run();
-        is_over
     }
 
     /// A record that is certain to fail needs no room.
@@ -335,17 +407,30 @@ impl Sender {
 
     fn push_if_room(&self, state: &mut State, index: u32, call: &PublishCall<'_>) -> Option<RecordTicket> {
         if state.failures.is_stopping() {
-            state.failures.add_late_call();
-            return Some(RecordTicket::refused(Error::stopped()));
+            return Some(refuse_late_call(state));
         }
+        self.may_enter(state, index, call.bytes).then(|| self.take(state, index, call))
+    }
+
+    /// Whether a record has room, and no earlier one waits for that.
+    #[inline(always)]
+    fn may_enter(&self, state: &mut State, index: u32, len: usize) -> bool {
         let is_first = !state.lines.has(index);
-        if is_first && !self.has_room(state, index, call.bytes) {
+        if is_first && !self.has_room(state, index, len) {
             self.send_all(state);
-            if !self.has_room(state, index, call.bytes) {
-                return None;
-            }
+            return self.has_room(state, index, len);
         }
-        is_first.then(|| self.take(state, index, call))
+        is_first
+    }
+
+    /// Enqueues a record that had room at its call.
+    fn accept(&self, state: &mut State, record: &Record<'_>) -> RecordTicket {
+        if state.failures.is_stopping() {
+            return refuse_late_call(state);
+        }
+        let call = self.call(state, record);
+        let index = self.partition_of(state, &call);
+        self.take(state, index, &call)
     }
 
     /// Gives the waiting calls their turns, the oldest first.
@@ -362,9 +447,7 @@ impl Sender {
                 if needs_lookup {
                     self.look_up_partitions(state);
                 }
-                self.arm(&mut state.line_timer, deadline, |_, state| {
-                    (state.line_timer, state.may_admit) = (None, true)
-                });
+                self.arm(&mut state.line_timer, deadline, Due::Lines);
                 continue;
             }
             let WaitingRecord { record, reserved_bytes, done, .. } =
@@ -389,7 +472,8 @@ impl Sender {
         while let Some(flush) = state.flushes.first_entry().filter(|flush| *flush.key() < oldest) {
             let done = flush.remove();
             self.send_all(state);
-            let deliveries = state.queues.iter().flat_map(|(queue, _)| queue.last()).collect();
+            let deliveries =
+                state.busy.members().iter().flat_map(|index| state.queues[*index].0.last()).collect();
             state.after_unlock.flushes.push((done, deliveries));
         }
     }
@@ -422,18 +506,28 @@ impl Sender {
 
     fn take(&self, state: &mut State, index: u32, call: &PublishCall<'_>) -> RecordTicket {
         let (index, record) = (index as usize, call.record);
-        let is_bad = record.has_negative_timestamp() || self.is_too_large(state, record);
-        if state.ended.is_some() || index >= state.queues.len() || is_bad {
+        if state.ended.is_some() || index >= state.queues.len() || self.is_bad(state, record) {
             let error = self.refusal(state, index, record);
             return refuse(state, error);
         }
+        let added = state.queues[index].0.push(call, &mut state.spares);
+        self.on_added(state, index, call, added)
+    }
+
+    #[inline(always)]
+    fn on_added(
+        &self,
+        state: &mut State,
+        index: usize,
+        call: &PublishCall<'_>,
+        (ticket, is_new): (RecordTicket, bool),
+    ) -> RecordTicket {
+        if is_new && call.record.partition.is_none() && call.record.key.is_none() {
+            state.turn = (index + 1) % state.queues.len();
+        }
         let queue = &mut state.queues[index].0;
-        state.fill.add(queue.buffered_bytes(), call.bytes);
-        let (ticket, is_new) = queue.push(call, &mut state.spares);
-        if is_new {
-            if record.partition.is_none() && record.key.is_none() {
-                state.turn = (index + 1) % state.queues.len();
-            }
+        state.fill.add(queue.buffered_bytes() - call.bytes, call.bytes);
+        if is_new || queue.has_grown(call.at) {
             self.work(state, index);
         }
         ticket
@@ -479,9 +573,10 @@ impl Sender {
 
     /// Whether the leader is sure to refuse the record.
     #[inline(always)]
-    fn is_too_large(&self, state: &State, record: &Record<'_>) -> bool {
+    fn is_bad(&self, state: &State, record: &Record<'_>) -> bool {
         let limit = if self.env.remote.is_some() { state.limit.max(JUDGED_BYTES_MAX) } else { state.limit };
-        self.options.codec == Compression::None && record.batch_bytes_min() > limit
+        record.has_negative_timestamp()
+            || (self.options.codec == Compression::None && record.batch_bytes_min() > limit)
     }
 
     /// Picks up partitions that were added to the topic, and a change of its size limit.
@@ -512,21 +607,26 @@ impl Sender {
             queue.set_limit(state.limit);
             queue.is_offline = partition.leader.is_none();
         }
+        state.busy.resize(state.queues.len());
+        state.held.resize(state.queues.len());
         state.fill.divide(self.buffer_bytes, state.queues.iter().map(|(queue, _)| queue.buffered_bytes()));
         state.may_admit = true;
     }
 
     /// Ends the linger of all batches.
     fn send_all(&self, state: &mut State) {
-        for index in 0..state.queues.len() {
-            if state.queues[index].0.end_linger() {
+        // A partition that becomes idle on the way is replaced by one that has had its turn.
+        for place in (0..state.busy.members().len()).rev() {
+            if let Some(&index) = state.busy.members().get(place)
+                && state.queues[index].0.end_linger()
+            {
                 self.work(state, index);
             }
         }
     }
 
     fn end_holds(&self, state: &mut State) {
-        while let Some(index) = state.held.pop() {
+        while let Some(&index) = state.held.members().last() {
             state.queues[index].0.end_hold();
             self.work(state, index);
         }
@@ -536,23 +636,20 @@ impl Sender {
     fn work(&self, state: &mut State, index: usize) {
         let now = self.env.now();
         let queue = &mut state.queues[index].0;
-        let was_held = state.held.iter().position(|held| *held == index);
-        was_held.into_iter().for_each(|at| _ = state.held.swap_remove(at));
-        if queue.holds(now) {
-            state.held.push(index);
-        } else if !queue.is_idle()
+        let is_held = queue.holds(now);
+        state.held.set(index, is_held);
+        if !is_held
+            && !queue.is_idle()
             && let Err(error) = self.send(queue, index as u32, now)
         {
             self.end(state, &error);
         }
         state.take_ended(index);
-        if state.spares_timer.is_none() && !state.spares.is_empty() {
-            self.arm(&mut state.spares_timer, now + SPARES_KEPT_FOR, |_, state| state.drop_spares());
-        }
+        self.watch_spares(state, now);
         let (queue, timer) = &mut state.queues[index];
         state.throttled = state.throttled.max(queue.throttled);
         if let Some(at) = queue.poll_timeout(now) {
-            self.arm(timer, at, move |this, state| this.on_timer(state, index));
+            self.arm(timer, at, Due::Queue(index));
         }
         if queue.needs_identity() && !queue.is_idle() {
             self.request_identity(state);
@@ -576,20 +673,15 @@ impl Sender {
                 queue.on_answer(now, attempt, Err(PartitionError::NotOwned));
             }
         }
+        if let Some(rework) = queue.rework.take() {
+            self.reworks.send((index as usize, rework));
+        }
         Ok(())
     }
 
-    /// Has `job` run at `at`, unless the timer fires before. A timer that is too early costs less than moving it.
-    fn arm(
-        &self,
-        timer: &mut Option<Timer>,
-        at: Instant,
-        job: impl FnOnce(&Self, &mut State) + Send + 'static,
-    ) {
-        if timer.as_ref().is_none_or(|timer| at < timer.at()) {
-            let this = self.this.clone();
-            let fire = move || this.upgrade().map_or((), |this| this.with(|state| job(&this, state)));
-            *timer = Some(Timer::new(&self.env.world, at, fire));
+    fn watch_spares(&self, state: &mut State, now: Instant) {
+        if !state.spares.is_empty() {
+            self.arm(&mut state.spares_timer, now + SPARES_KEPT_FOR, Due::Spares);
         }
     }
 
@@ -597,8 +689,11 @@ impl Sender {
         // A record that waits in line may have room once its partition has a leader again.
         self.refresh(state);
         let (queue, timer) = &mut state.queues[index];
-        *timer = None;
-        let why = if queue.needs_identity() {
+        timer.iter_mut().for_each(Alarm::on_fired);
+        queue.lacks_descriptors = self.env.pools.shortage.lasts(self.env.now());
+        let why = if queue.needs_identity() && queue.lacks_descriptors {
+            NO_DESCRIPTORS
+        } else if queue.needs_identity() {
             "the cluster has given out no producer id"
         } else {
             "the leader has not answered"
@@ -656,19 +751,15 @@ impl Sender {
             *timer = None;
             state.take_ended(index);
         }
-        state.drop_spares();
+        (state.spares, state.spares_timer) = Default::default();
         state.may_admit = true;
     }
 }
 
 impl State {
-    fn drop_spares(&mut self) {
-        self.spares.clear();
-        self.spares_timer = None;
-    }
-
     fn take_ended(&mut self, index: usize) {
         let queue = &mut self.queues[index].0;
+        self.busy.set(index, !queue.is_idle());
         let (own_bytes, ended) = (queue.buffered_bytes(), &mut queue.ended);
         self.may_admit |= ended.freed_bytes > 0 && !self.lines.is_empty();
         self.fill.free(own_bytes, std::mem::take(&mut ended.freed_bytes));
@@ -702,31 +793,13 @@ impl AcceptedWork for Sender {
     }
 }
 
+fn refuse_late_call(state: &mut State) -> RecordTicket {
+    state.failures.add_late_call();
+    RecordTicket::refused(Error::stopped())
+}
+
 /// Fails a record that no batch takes.
 fn refuse(state: &mut State, error: Error) -> RecordTicket {
     state.failures.add(1, error.clone());
     RecordTicket::refused(error)
-}
-
-impl InboxOwner for Sender {
-    fn on_answers(&self) {
-        fence(Ordering::SeqCst);
-        loop {
-            // Whoever holds the lock looks again after it lets go.
-            let Some(mut state) = try_lock(&self.state) else { return };
-            let has_ended = self.inbox.has_ended();
-            while let Some((Token(token), answer)) = self.inbox.next() {
-                let Answer::Appended(answer) = answer else { unreachable!("a producer only appends") };
-                let (attempt, index) = ((token >> 32) as u32, token as u32 as usize);
-                state.queues[index].0.on_answer(self.env.now(), attempt, answer);
-                self.work(&mut state, index);
-            }
-            if has_ended && state.ended.is_none() {
-                self.end(&mut state, &Error::stopped());
-            }
-            if !self.release(state) {
-                return;
-            }
-        }
-    }
 }

@@ -1,0 +1,82 @@
+//! The thread that runs the tasks and connections of one engine's handles.
+
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_util::future::select;
+use futures_util::task::AtomicWaker;
+use highwater_shards::reactor::passing::SpillQueue;
+use tokio::sync::oneshot;
+
+use super::helper_thread::WAKER_SLOTS;
+use crate::core_mask::CoreMask;
+
+/// The thread ends when this is dropped.
+pub(super) struct ClientThread {
+    pub handle: tokio::runtime::Handle,
+    shared: Arc<Shared>,
+    _end: oneshot::Sender<()>,
+}
+
+struct Shared {
+    wakers: SpillQueue<Waker>,
+    /// It stays empty if the thread polls.
+    sleeper: AtomicWaker,
+}
+
+impl ClientThread {
+    /// The handshakes of new connections run on `helpers`.
+    pub fn start(cores: CoreMask, helpers: CoreMask, polls: bool) -> io::Result<Self> {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().thread_name("engine-dial").thread_keep_alive(Duration::from_secs(1));
+        let runtime = builder.on_thread_start(move || helpers.apply()).build()?;
+        let (handle, (end, ended)) = (runtime.handle().clone(), oneshot::channel());
+        let shared = Arc::new(Shared { wakers: SpillQueue::new(WAKER_SLOTS), sleeper: AtomicWaker::new() });
+        let own = Arc::clone(&shared);
+        cores.spawn("engine-client", move || {
+            highwater_base::handle::forbid_blocking();
+            if polls {
+                // Unlike the main future, a task yields without a write to the runtime's eventfd.
+                runtime.spawn(async move { own.poll().await });
+                // Nothing is ever sent.
+                let _ = runtime.block_on(ended);
+            } else {
+                // Unlike a task, the main future is woken without a lock.
+                runtime.block_on(select(ended, poll_fn(|cx| own.on_wake(cx))));
+            }
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { handle, shared, _end: end })
+    }
+
+    pub fn call(&self, waker: Waker) {
+        self.shared.wakers.push(waker);
+        self.shared.sleeper.wake();
+    }
+}
+
+impl Shared {
+    fn call_wakers(&self) {
+        std::iter::from_fn(|| self.wakers.pop()).take(WAKER_SLOTS).for_each(Waker::wake);
+    }
+
+    async fn poll(&self) {
+        loop {
+            self.call_wakers();
+            // The runtime runs the other tasks, and looks at the sockets without sleeping.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn on_wake(&self, cx: &Context<'_>) -> Poll<()> {
+        self.call_wakers();
+        self.sleeper.register(cx.waker());
+        if !self.wakers.is_empty() {
+            self.sleeper.wake();
+        }
+        Poll::Pending
+    }
+}

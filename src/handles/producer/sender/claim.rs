@@ -1,0 +1,130 @@
+//! A record whose value the program writes in place.
+//!
+//! A claim takes the unused memory of a batch away, and the batch is free to leave without it. If the batch is unchanged
+//! at the commit, the two are joined again. Otherwise the record is copied like any other.
+
+use std::fmt;
+use std::ops::Range;
+
+use highwater_shards::batch::{BatchWriter, HEADER_BYTES};
+
+use super::{Sender, State};
+use crate::errands::TryCall;
+use crate::producer::delivery::{Delivery, RecordTicket};
+use crate::producer::lock::{lock, lock_soon, try_lock};
+use crate::producer::send_queue::{Draft, PublishCall};
+use crate::record::{Headers, Record};
+
+/// Room for one record in its batch; see [`Producer::try_claim`](crate::Producer::try_claim).
+///
+/// A claim holds no lock and delays no other record. Dropping it, also in a panic, publishes nothing.
+#[must_use = "only `commit` publishes the record"]
+#[non_exhaustive]
+pub struct Claim<'a> {
+    sender: &'a Sender,
+    /// All but the value.
+    record: Record<'a>,
+    /// `None` once a batch has taken it.
+    draft: Option<Draft>,
+    value: Range<usize>,
+}
+
+impl fmt::Debug for Claim<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a claim of {} bytes", self.value.len())
+    }
+}
+
+impl<'a> Claim<'a> {
+    /// Returns the record if the buffer is full.
+    pub(in crate::producer) fn new(
+        sender: &'a Sender,
+        mut record: Record<'a>,
+        len: usize,
+    ) -> Result<Self, Record<'a>> {
+        assert!(i32::try_from(len).is_ok(), "a value of {len} bytes fits into no batch");
+        let bytes = record.bytes() - record.value.map_or(0, <[u8]>::len) + len;
+        let state =
+            lock_soon(&sender.state).or_else(|| (bytes > sender.sure_room()).then(|| lock(&sender.state)));
+        let lend = |state: &mut State| {
+            let call = PublishCall { bytes, ..sender.call(state, &record) };
+            let index = sender.partition_of(state, &call);
+            sender.count_try(state);
+            (state.failures.is_stopping() || sender.may_enter(state, index, bytes)).then(|| {
+                let queue = state.queues.get_mut(index as usize);
+                (queue.map(|(queue, _)| queue.lend(&call, &mut state.spares)), call.wall_ms)
+            })
+        };
+        let lent = match state {
+            Some(state) => sender.with_locked(state, lend),
+            None => Some((None, sender.env.wall_ms())),
+        };
+        let Some((draft, wall_ms)) = lent else { return Err(record) };
+        let mut draft = draft.unwrap_or_else(|| Draft::Whole(BatchWriter::with_capacity(bytes)));
+        record.value = None;
+        let timestamp_ms = *record.timestamp_ms.get_or_insert(wall_ms);
+        let value = draft.writer().push_blank(timestamp_ms, record.key, len, &record.headers);
+        Ok(Self { sender, record, draft: Some(draft), value })
+    }
+
+    /// Returns the value, which begins as zeros.
+    pub fn value_mut(&mut self) -> &mut [u8] {
+        &mut self.draft.as_mut().expect("only the commit takes it").writer().buffer()[self.value.clone()]
+    }
+
+    /// Enqueues the record, behind all that have been enqueued so far.
+    pub fn commit(mut self) -> Delivery {
+        let (_call, sender) = (TryCall::begin(), self.sender);
+        let state = lock_soon(&sender.state);
+        let left = state.is_none().then(|| sender.overflow(&self.whole_record())).flatten();
+        let add =
+            || sender.with_locked(state.unwrap_or_else(|| lock(&sender.state)), |state| self.add(state));
+        left.unwrap_or_else(add).into_delivery()
+    }
+
+    fn whole_record(&mut self) -> Record<'_> {
+        let value = self.draft.as_mut().map(|draft| &draft.writer().buffer()[self.value.clone()]);
+        Record { value, headers: Headers::Borrowed(&self.record.headers), ..self.record }
+    }
+
+    fn add(&mut self, state: &mut State) -> RecordTicket {
+        let sender = self.sender;
+        let is_bad = sender.is_bad(state, &self.whole_record());
+        let call =
+            PublishCall { bytes: self.record.bytes() + self.value.len(), ..sender.call(state, &self.record) };
+        let index = sender.partition_of(state, &call) as usize;
+        if !is_bad
+            && !state.failures.is_stopping()
+            && state.ended.is_none()
+            && let Some((queue, _)) = state.queues.get_mut(index)
+        {
+            match queue.adopt(&call, self.draft.take().expect("there is one commit"), &mut state.spares) {
+                Ok(added) => return sender.on_added(state, index, &call, added),
+                Err(draft) => self.draft = Some(draft),
+            }
+        }
+        let ticket = sender.accept(state, &self.whole_record());
+        self.give_back(state);
+        ticket
+    }
+
+    fn give_back(&mut self, state: &mut State) {
+        let Some(mut draft) = self.draft.take() else { return };
+        let mut buffer = std::mem::take(draft.writer().buffer());
+        buffer.clear();
+        // If the batch has ended meanwhile, its rest regains the whole buffer.
+        let _ = buffer.try_reclaim(buffer.capacity() + HEADER_BYTES);
+        state.spares.keep_buffer(buffer.freeze());
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        let (_call, sender) = (TryCall::begin(), self.sender);
+        if self.draft.is_some()
+            && let Some(state) = try_lock(&sender.state)
+        {
+            sender.with_locked(state, |state| self.give_back(state));
+        }
+    }
+}

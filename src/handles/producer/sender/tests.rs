@@ -1,0 +1,67 @@
+use highwater::config::Profile;
+use highwater::{Config, Engine, Topic};
+
+use super::*;
+use crate::{Producer, Remote, Start};
+
+/// Runs `test` with a producer whose batches leave only at a flush.
+fn with_producer(name: &str, test: impl FnOnce(&Remote, &Producer, &Sender)) {
+    let folder = std::env::temp_dir().join(format!("highwater-{name}-{}", std::process::id()));
+    let engine = Engine::start(Config { profile: Some(Profile::Dev), ..Config::new(&folder) }).unwrap();
+    engine.create_topic(Topic::new("t").partitions(50)).wait().unwrap();
+    let remote = Remote::connect(&engine.addresses().clients.unwrap().to_string()).unwrap();
+    let producer = remote.producer("t").linger(Duration::MAX).open().unwrap();
+    test(&remote, &producer, &producer.0.0);
+    drop(engine);
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn records_are_accepted_in_order_while_the_lock_is_held() {
+    with_producer("overflow", |remote, producer, sender| {
+        let values = Vec::from_iter((0..100u8).map(|number| [number]));
+        let record = |number: usize| {
+            let record = Record::new(&values[number]).partition(number as u32 / 2 % 2).timestamp_ms(7);
+            record.raw_headers(&[(b"null", None), (b"", Some(b"v"))])
+        };
+        let mut deliveries = Vec::with_capacity(values.len());
+        deliveries.extend((0..80).map(|number| producer.try_enqueue(record(number)).unwrap()));
+        let held = lock(&sender.state);
+        let enqueue =
+            || deliveries.extend((80..89).map(|number| producer.try_enqueue(record(number)).unwrap()));
+        assert_eq!(allocation_counter::measure(enqueue).count_total, 0);
+        let mut claim = producer.try_claim(record(89), 1).unwrap();
+        claim.value_mut()[0] = 89;
+        deliveries.push(claim.commit());
+        assert!(sender.overflow(&Record::new(&vec![0; 1 << 20])).is_none());
+        drop(held);
+        deliveries.extend((90..100).map(|number| producer.enqueue(record(number)).wait().unwrap()));
+        producer.flush().wait().unwrap();
+        let open = |partition| {
+            remote.consumer("t").partitions(&[partition]).from(Start::Earliest).records_max(1).open().unwrap()
+        };
+        let mut consumers = [0, 1].map(open);
+        for (number, delivery) in deliveries.into_iter().enumerate() {
+            let placed = delivery.wait().unwrap();
+            let records = consumers[placed.partition as usize].next().wait().unwrap();
+            let read = records.iter().next().unwrap();
+            assert_eq!(
+                (read.offset(), Record::from(read).partition(placed.partition)),
+                (placed.offset, record(number))
+            );
+        }
+    });
+}
+
+#[test]
+fn a_flush_visits_only_the_partitions_that_have_records() {
+    with_producer("busy", |_, producer, sender| {
+        for partitions in [Vec::from_iter(0..50), vec![7, 3], vec![]] {
+            for partition in &partitions {
+                producer.try_enqueue(Record::new("x").partition(*partition as u32)).unwrap();
+            }
+            assert_eq!(sender.with(|state| state.busy.members().to_vec()), partitions);
+            producer.flush().wait().unwrap();
+        }
+    });
+}
