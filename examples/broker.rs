@@ -173,14 +173,19 @@ fn publish(count: usize, port: u16) -> Done {
 /// Reads the topic until it has seen `count` distinct numbers.
 fn follow(count: usize, port: u16) -> Done {
     let mut seen = BTreeSet::new();
-    let mut stream = connect(port);
-    stream.write_all(b"follow\n")?;
-    for line in BufReader::new(stream).lines() {
-        seen.insert(line?.rsplit(' ').next().expect("a line has words").parse::<usize>()?);
-        if seen.len() == count {
-            println!("all {count} records are there");
-            return Ok(());
+    // A node that is dying may still accept a connection, and then the next node is asked.
+    for _ in 0..NODES {
+        let mut stream = connect(port);
+        if stream.write_all(b"follow\n").is_err() {
+            continue;
+        }
+        for line in BufReader::new(stream).lines().map_while(Result::ok) {
+            seen.insert(line.rsplit(' ').next().expect("a line has words").parse::<usize>()?);
+            if seen.len() == count {
+                println!("all {count} records are there");
+                return Ok(());
+            }
         }
     }
-    Err(format!("the node ended after {} records", seen.len()).into())
+    Err(format!("only {} records are there", seen.len()).into())
 }
