@@ -377,9 +377,10 @@ fn entry(operation: RingOp) -> squeue::Entry {
         RingOp::FileOnWorker(call, _) => file_entry(call).flags(squeue::Flags::ASYNC),
         RingOp::WriteAndFlush { .. } => unreachable!("it takes two entries"),
         RingOp::AwaitEventfd { fd, count } => opcode::Read::new(Fd(fd), count.cast(), 8).build(),
-        RingOp::Wake { ring } => {
-            opcode::MsgRingData::new(Fd(ring), 0, CompletionTag::WOKEN.to_bits(), None).build()
-        }
+        // A completion would cost the waker a turn, and only a failure needs one.
+        RingOp::Wake { ring } => opcode::MsgRingData::new(Fd(ring), 0, CompletionTag::WOKEN.to_bits(), None)
+            .build()
+            .flags(squeue::Flags::SKIP_SUCCESS),
         #[cfg(feature = "glommio")]
         RingOp::Timeout(time) => opcode::Timeout::new(time).build(),
     }

@@ -13,14 +13,16 @@ fn delta(revision: u64) -> FromControl<(), crate::log::disk::DiskOp> {
     FromControl::Delta { revision: Revision(revision), view: (), assign: Vec::new(), unassign: Vec::new() }
 }
 
-fn mail_goes_round(options: &Options, letters: u64, hops: u64) {
+/// Returns how often the first shard has slept.
+fn mail_goes_round(options: &Options, letters: u64, hops: u64) -> u64 {
     let mut running = run(options);
     running.link(0).send(delta(letters << 32 | hops)).unwrap();
     for _ in 0..3000 {
         let seen: u64 = running.seen.iter().map(|s| s.lock().unwrap().mail).sum();
         if seen == letters * (hops + 1) {
+            let parks = running.counter("loop_parks");
             assert_eq!(running.stop(), vec![ShardExit::Stopped; usize::from(options.shards)]);
-            return;
+            return parks;
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -35,6 +37,12 @@ fn one_letter_at_a_time_wakes_each_shard_in_turn() {
 #[test]
 fn one_letter_at_a_time_wakes_each_shard_in_turn_on_the_oldest_kernel() {
     mail_goes_round(&Options { shards: 3, kernel_use: KernelUse::Oldest, ..Options::default() }, 1, 5000);
+}
+
+#[test]
+fn waking_another_shard_costs_no_turn() {
+    let parks = mail_goes_round(&Options { shards: 3, ..Options::default() }, 1, 3000);
+    assert!(parks < 1300, "{parks} sleeps for 1,000 letters");
 }
 
 #[test]
