@@ -5,6 +5,7 @@
 //! that disk I/O never blocks this loop.
 
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use highwater_shards::time::Instant;
 use litemap::LiteMap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::Sleep;
 
 use super::certificates::Certificates;
 use super::cluster::balancer::BalancerQuery;
@@ -115,7 +117,9 @@ pub fn run(
             core.images.subscribe(),
             core.ready.subscribe(),
         ));
-        ControlLoop::new(core, cluster, logins)?.run().await
+        // Outside of a task, the loop would poll all its channels whenever any other task wakes.
+        let ended = tokio::task::spawn_local(ControlLoop::new(core, cluster, logins)?.run()).await;
+        ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     })
 }
 
@@ -143,6 +147,10 @@ struct ControlLoop {
     /// For each shard, the messages waiting for room in its ring buffer, oldest first. The queues stay short because
     /// [`Control`] limits how many messages it sends at a time.
     backlog: Vec<VecDeque<ToDriver<Fronts>>>,
+    /// The shards that have got messages in this turn. Each is woken once, at its end.
+    to_wake: Vec<usize>,
+    /// Ends a wait, at the given time. It is never put off, since setting it costs more than a turn in vain.
+    alarm: Option<(Instant, Pin<Box<Sleep>>)>,
     /// Queued messages for the group coordinator, in order. All other messages from shards take priority.
     coordinator_queue: VecDeque<Input>,
     waiting: VecDeque<(LocalId, oneshot::Sender<Reply>)>,
@@ -174,6 +182,8 @@ impl ControlLoop {
             bell,
             peers_revision: None,
             backlog,
+            to_wake: Vec::new(),
+            alarm: None,
             coordinator_queue: VecDeque::new(),
             waiting: VecDeque::new(),
             move_replies: LiteMap::new(),
@@ -190,10 +200,12 @@ impl ControlLoop {
 
     async fn run(mut self) -> Result<(), NodeError> {
         self.drain_outputs()?;
+        self.wake_shards();
         let effects = self.cluster.begin().await?;
         self.carry_out(effects)?;
         loop {
             self.watch.on_turn();
+            self.take_from_nodes()?;
             self.take_from_shards()?;
             self.serve_groups()?;
             self.retry_backlog();
@@ -203,6 +215,7 @@ impl ControlLoop {
             if self.core.control.poll_timeout().is_some_and(|at| at <= clock::now()) {
                 self.handle(Input::Timeout)?;
             }
+            self.wake_shards();
             if let Some((late, clean)) = self.stopped.take() {
                 return self.end(late, clean).await;
             }
@@ -214,12 +227,14 @@ impl ControlLoop {
     /// Waits for the next event and handles it. If `may_sleep` is false, only polls for an event. Polling ensures that
     /// busy shards cannot starve the other event sources.
     async fn wait(&mut self, may_sleep: bool) -> Result<(), NodeError> {
-        let wake_at = self.wake_at();
-        let until = wake_at.map(|at| tokio::time::Instant::now() + at.since(clock::now()));
+        self.alarm.take_if(|(_, sleep)| sleep.is_elapsed());
+        if let Some(at) = self.wake_at().filter(|at| self.alarm.as_ref().is_none_or(|(set, _)| at < set)) {
+            self.alarm = Some((at, Box::pin(tokio::time::sleep(at.since(clock::now())))));
+        }
         let timeout = async {
-            match until {
+            match &mut self.alarm {
                 _ if !may_sleep => tokio::task::yield_now().await,
-                Some(at) => tokio::time::sleep_until(at).await,
+                Some((_, sleep)) => sleep.await,
                 None => std::future::pending().await,
             }
         };
@@ -284,6 +299,22 @@ impl ControlLoop {
         let retry = self.backlog.iter().any(|b| !b.is_empty()).then(|| clock::now() + RING_RETRY);
         let stats = self.asked.iter().map(|a| a.deadline).min();
         [self.core.control.poll_timeout(), retry, stats].into_iter().flatten().min()
+    }
+
+    fn wake_shards(&mut self) {
+        for shard in self.to_wake.drain(..) {
+            self.core.shards.links[shard].sender().doorbell().ring();
+        }
+    }
+
+    /// Handles the calls and answers that have arrived together, such as a transaction's markers, in one turn.
+    fn take_from_nodes(&mut self) -> Result<(), NodeError> {
+        for _ in 0..GROUP_BATCH_MAX {
+            let Some(event) = self.cluster.try_next() else { break };
+            let effects = self.cluster.handle(clock::now(), event, self.core.control.image())?;
+            self.carry_out(effects)?;
+        }
+        Ok(())
     }
 
     fn take_from_shards(&mut self) -> Result<(), NodeError> {
@@ -409,8 +440,10 @@ impl ControlLoop {
         let at = usize::from(shard.0);
         if !self.backlog[at].is_empty() {
             self.backlog[at].push_back(message);
-        } else if let Err(Full(message)) = self.core.shards.links[at].hand_over(message) {
+        } else if let Err(Full(message)) = self.core.shards.links[at].sender().push(message) {
             self.backlog[at].push_back(message);
+        } else if !self.to_wake.contains(&at) {
+            self.to_wake.push(at);
         }
     }
 

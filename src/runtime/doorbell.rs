@@ -38,11 +38,10 @@ impl AsyncDoorbell {
         Ok(Self { watched: watched.map_err(|error| io::Error::other(error.to_string()))? })
     }
 
-    /// Waits for a wake-up signal, and clears it.
+    /// Waits for a wake-up signal. Each write to an eventfd is a new edge for epoll, so its counter needs no reset.
     pub async fn notified(&self) {
         if let Ok(mut guard) = self.watched.readable().await {
             guard.clear_ready();
         }
-        self.watched.get_ref().0.drain();
     }
 }

@@ -208,6 +208,12 @@ impl<F: Front> ControlLink<F> {
         Ok(())
     }
 
+    /// Returns the mailbox, for a sender who wakes the shard once for several messages.
+    #[doc(hidden)]
+    pub fn sender(&self) -> &Sender<ToDriver<F>> {
+        &self.to
+    }
+
     /// Takes the shard's next message without blocking, or returns `None` if there is none.
     pub fn recv(&mut self) -> Option<ToControl<F::Request>> {
         self.from.pop()

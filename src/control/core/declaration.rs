@@ -2,11 +2,13 @@
 //!
 //! This module runs on the control core and is pure.
 
+use std::cell::Cell;
+
 use highwater_metadata::command::Command;
 use highwater_metadata::declarations::{DURABILITY, Declaration};
 use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::topic_config::CLUSTER_WIDE;
-use highwater_shards::ids::NodeId;
+use highwater_shards::ids::{NodeId, Revision};
 
 use crate::liveness::LastContactReport;
 
@@ -17,15 +19,18 @@ pub(super) struct OwnDeclaration {
     is_standalone: bool,
     /// The members of the metadata log, while this node leads it. One that has not registered may run an older release.
     members: Vec<NodeId>,
+    /// A revision that is known to hold the declaration. Comparing it after each input would cost more than most inputs.
+    stored_at: Cell<Option<Revision>>,
 }
 
 impl OwnDeclaration {
     pub fn new(node: NodeId, declaration: Declaration, is_standalone: bool) -> Self {
-        Self { node, declaration, is_standalone, members: Vec::new() }
+        Self { node, declaration, is_standalone, members: Vec::new(), stored_at: Cell::new(None) }
     }
 
     pub fn change(&mut self, change: impl FnOnce(&mut Declaration)) {
         change(&mut self.declaration);
+        self.stored_at.set(None);
     }
 
     pub fn on_heard(&mut self, heard: &LastContactReport) {
@@ -38,9 +43,13 @@ impl OwnDeclaration {
 
     /// Returns the command that stores this node's declaration, if that is due.
     pub fn command(&self, image: &Image, leads: bool) -> Option<Command> {
+        if self.stored_at.get() == Some(image.revision) {
+            return None;
+        }
         let (node, epoch) = (self.node, image.nodes.get(&self.node)?.epoch);
         let stored = &image.declarations;
         if stored.is_current(node, epoch) && stored.of(node) == Some(&self.declaration) {
+            self.stored_at.set(Some(image.revision));
             return None;
         }
         let may_raise = || match self.is_standalone {

@@ -437,6 +437,12 @@ impl ClusterDriver {
         RaftOrClusterEvent::Cluster(event)
     }
 
+    /// Returns a task's result or a call, if one is waiting.
+    pub(crate) fn try_next(&mut self) -> Option<ClusterEvent> {
+        let result = self.task_result.try_recv().ok().map(ClusterEvent::TaskResult);
+        result.or_else(|| self.calls.as_mut()?.try_recv().ok().map(ClusterEvent::Call))
+    }
+
     pub(crate) fn handle(
         &mut self,
         now: Instant,
