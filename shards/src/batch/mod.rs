@@ -41,7 +41,7 @@ mod tests;
 mod timestamp_search;
 mod writer;
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
 pub use builder::BatchBuilder;
 use codec::CodecError;
@@ -585,8 +585,8 @@ pub fn put_patched(out: &mut BytesMut, batch: &[u8], base: Offset, epoch: Leader
     prefix[..8].copy_from_slice(&base.wire().to_be_bytes());
     prefix[8..12].copy_from_slice(&batch[8..12]);
     prefix[12..].copy_from_slice(&epoch.wire().to_be_bytes());
-    out.put_slice(&prefix);
-    out.put_slice(&batch[PATCHED_PREFIX_BYTES..]);
+    out.extend_from_slice(&prefix);
+    out.extend_from_slice(&batch[PATCHED_PREFIX_BYTES..]);
 }
 
 /// Returns the decompressed records of a stored `batch`. Uncompressed records are borrowed from `batch`. Compressed

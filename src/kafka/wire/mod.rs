@@ -10,7 +10,7 @@
 mod fields;
 mod types;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use highwater_shards::spares;
 
 pub(crate) use fields::FieldReader;
@@ -362,46 +362,47 @@ impl Writer {
     /// Writes an `INT8`.
     #[inline]
     pub fn i8(&mut self, value: i8) {
-        self.out.put_i8(value);
+        self.raw(&value.to_be_bytes());
     }
 
     /// Writes a big-endian `INT16`.
     #[inline]
     pub fn i16(&mut self, value: i16) {
-        self.out.put_i16(value);
+        self.raw(&value.to_be_bytes());
     }
 
     /// Writes a big-endian `INT32`.
     #[inline]
     pub fn i32(&mut self, value: i32) {
-        self.out.put_i32(value);
+        self.raw(&value.to_be_bytes());
     }
 
     /// Writes a big-endian `INT64`.
     #[inline]
     pub fn i64(&mut self, value: i64) {
-        self.out.put_i64(value);
+        self.raw(&value.to_be_bytes());
     }
 
     /// Writes a `UUID`, most significant byte first.
     pub fn u128(&mut self, value: u128) {
-        self.out.put_u128(value);
+        self.raw(&value.to_be_bytes());
     }
 
     /// Writes an `UNSIGNED_VARINT`: seven bits per byte, the lowest first.
     #[inline]
     pub fn varint(&mut self, mut value: u32) {
         while value >= 0x80 {
-            self.out.put_u8(value.to_le_bytes()[0] | 0x80);
+            self.raw(&[value.to_le_bytes()[0] | 0x80]);
             value >>= 7;
         }
-        self.out.put_u8(value.to_le_bytes()[0]);
+        self.raw(&[value.to_le_bytes()[0]]);
     }
 
     /// Writes the bytes as they are, without a length.
     #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
-        self.out.put_slice(bytes);
+        // Unlike the methods of `BufMut`, this is inlined.
+        self.out.extend_from_slice(bytes);
     }
 
     /// Writes the length of a byte string or of an array; `None` stands for null.
@@ -435,7 +436,7 @@ impl Writer {
     #[inline]
     pub fn no_tags(&mut self, v: Version) {
         if v.flexible {
-            self.out.put_u8(0);
+            self.raw(&[0]);
         }
     }
 

@@ -300,7 +300,7 @@ fn put_entry_header(out: &mut BytesMut, before: u32, kind: u8, partition: Partit
     h[8..12].copy_from_slice(&len.to_be_bytes());
     h[12..16].copy_from_slice(&partition.index.0.to_be_bytes());
     h[16..].copy_from_slice(&partition.topic.to_bytes());
-    out.put_slice(&h);
+    out.extend_from_slice(&h);
 }
 
 fn close_entry(entry: &mut [u8], covered: usize) -> u32 {

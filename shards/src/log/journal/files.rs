@@ -360,6 +360,10 @@ impl JournalFiles {
         on_its_way.is_some_and(|begun| self.spares_below(begun.oldest).any(|(_, bytes)| bytes == self.bytes))
     }
 
+    pub fn is_creating(&self) -> bool {
+        self.creation.is_some()
+    }
+
     /// Whether the last attempt to create a file failed. Until a retry succeeds, the journal can only fill its existing
     /// files.
     pub fn has_creation_failed(&self) -> bool {

@@ -315,6 +315,16 @@ impl Journal {
         self.writer.as_ref().map_or_else(JournalStats::default, |writer| writer.stats())
     }
 
+    pub(super) fn is_creating_file(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.files.is_creating())
+    }
+
+    /// Whether the last entry has only extended a chunk that is not due yet.
+    #[inline]
+    pub(super) fn is_collecting(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.is_collecting())
+    }
+
     pub(crate) fn waits_for_file(&self) -> bool {
         self.writer.as_ref().is_some_and(|writer| writer.waits_for_file())
     }

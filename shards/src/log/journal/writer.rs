@@ -474,6 +474,12 @@ impl JournalWriter {
         }
     }
 
+    pub fn is_collecting(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| {
+            open.entries > 1 && open.sequence > self.wanted && open.len < LAZY_WRITE_BYTES
+        })
+    }
+
     fn seal_lazy(&mut self) {
         let is_worth_it = self
             .open

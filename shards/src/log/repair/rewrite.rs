@@ -37,6 +37,8 @@ pub(in crate::log) struct SegmentRewrite {
     log_start: Offset,
     /// Without a damaged segment, the new one ends when it has this size.
     bytes_max: u64,
+    /// Replaces the usual size of a write.
+    pub piece_bytes: Option<u64>,
     begun_ms: i64,
     output: Option<SegmentWriter>,
     todo: VecDeque<QueuedDiskOp>,
@@ -83,6 +85,7 @@ impl SegmentRewrite {
             gap: name.base..end,
             log_start: name.base,
             bytes_max,
+            piece_bytes: None,
             begun_ms,
             output: None,
             todo: VecDeque::new(),
@@ -135,7 +138,7 @@ impl SegmentRewrite {
         let output =
             self.output.get_or_insert_with(|| SegmentWriter::new(self.name, self.begun_ms, &mut self.todo));
         output.add(batch, offsets.start, offsets.end, batch::max_timestamp_ms(&header, batch));
-        if output.buffered_bytes() >= WRITE_BYTES {
+        if output.buffered_bytes() >= self.piece_bytes.map_or(WRITE_BYTES, |bytes| bytes as usize) {
             output.flush(&mut self.todo);
         }
         self.written = offsets.end;

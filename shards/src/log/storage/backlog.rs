@@ -135,6 +135,11 @@ impl Backlog {
             && journal.stats().unflushed_bytes <= unflushed_max
     }
 
+    /// Whether memory and the journal are so far from their limits that segment writes may go in small pieces.
+    pub fn may_give_way(&self, core: &StorageCore) -> bool {
+        !self.is_behind(core, false) && core.journal_bytes() <= core.config.journal_bytes_max / 8 * 3
+    }
+
     /// Whether memory and the journal have enough free space for logs to postpone their segment writes.
     pub fn has_room_to_wait(&self, core: &StorageCore) -> bool {
         let Some(journal) = &core.journal else { return false };

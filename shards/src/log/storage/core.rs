@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::disk_queue::{DiskQueue, StorageOp};
 use super::log::{PartitionLog, StrayFiles};
+use super::pieces::ChorePieces;
 use super::space_gauge::SpaceGauge;
 use super::table::LogTable;
 use super::{RecoverySource, StorageConfig, StorageEvent};
@@ -34,6 +35,7 @@ pub(super) struct StorageCore {
     pub events: VecDeque<StorageEvent>,
     pub counts: StorageStats,
     pub space: SpaceGauge,
+    pub pieces: ChorePieces,
     /// Whether damage is noted and repaired. Otherwise it fails the read or the recovery that meets it.
     pub is_repair_enabled: bool,
     /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
@@ -81,6 +83,7 @@ impl StorageCore {
             events: VecDeque::new(),
             counts: StorageStats::default(),
             space: SpaceGauge::default(),
+            pieces: ChorePieces::new(config.move_bytes),
             is_repair_enabled: false,
             is_clean_start: false,
             phase: StoragePhase::Recovering(RecoverySource::New),
@@ -297,6 +300,11 @@ impl StorageCore {
     pub fn deadline_from_wall_ms(&self, at_ms: i64) -> Instant {
         let ms = u64::try_from(at_ms.saturating_sub(self.config.wall_ms_at_zero)).unwrap_or(0);
         Instant::ZERO + Duration::from_millis(ms)
+    }
+
+    /// Returns the size of a piece if chores give way to appends. Freeing space and stopping come first.
+    pub fn piece_bytes(&self) -> Option<u64> {
+        self.pieces.bytes(self.now).filter(|_| self.is_serving() && !self.space.is_tight())
     }
 
     /// Returns the bytes per second of checks that do not wait, and of rewrites.

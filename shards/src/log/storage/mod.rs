@@ -11,8 +11,8 @@
 //! A batch goes through these stages:
 //!
 //! 1. The batch is appended to the journal, kept in memory (`applier.rs`, `backlog.rs`) and flushed.
-//! 2. The batch is *moved*: written to the last segment of its log (`moves.rs`, `mover/`). Only then may the batch be
-//!    evicted from memory. Afterwards, reads take the batch from the segment (`reads.rs`).
+//! 2. The batch is *moved*: written to the last segment of its log (`moves.rs`, `pieces.rs`, `mover/`). Only then may
+//!    the batch be evicted from memory. Afterwards, reads take the batch from the segment (`reads.rs`).
 //! 3. A *checkpoint* makes the segment durable (`checkpoints.rs`). After that the journal no longer needs the batch.
 //!
 //! A high-volume log skips the write in stage 2 and hard-links a full journal file as a segment (`adoption.rs`,
@@ -78,6 +78,7 @@ mod memory;
 mod mover;
 mod moves;
 mod obsolete;
+mod pieces;
 mod reads;
 mod recovery;
 mod recycling;
@@ -297,6 +298,9 @@ impl Storage {
         self.core.space.on_written(len);
         self.budget.iter_mut().for_each(|budget| budget.on_appended(now, len));
         self.applier().keep(slot, batch);
+        if self.core.pieces.on_appended(now, len) {
+            self.agenda.moves.keep_up(&self.core, slot);
+        }
         Ok(placed.marker)
     }
 

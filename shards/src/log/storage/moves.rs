@@ -34,6 +34,8 @@ pub(super) struct MoveScheduler {
     /// Queue of logs that are due to have journal entries applied to their segments. Only durable entries may be
     /// applied, so each log is paired with the sequence number of the journal write to wait for.
     due_logs: VecDeque<(u64, Slot)>,
+    /// A log whose older batches can be written without waiting for the flush of its newest.
+    lagging: Option<Slot>,
     /// Logs whose folders must still be searched for leftover files.
     unchecked_folders: VecDeque<Slot>,
     /// Logs whose segment writes and other file updates are suspended, because the journal is still being replayed or
@@ -82,6 +84,17 @@ impl MoveScheduler {
             && !log.work.is_due
         {
             self.queue(log, slot, lsn.chunk);
+        }
+    }
+
+    /// Gives a log a further write between two flushes. One for each flush would not keep up in small pieces.
+    pub fn keep_up(&mut self, core: &StorageCore, slot: Slot) {
+        if let Some(log) = core.logs.get(slot)
+            && log.work.task.is_none()
+            && log.is_worth_a_move(core.config.move_bytes)
+            && log.tail.first_unmoved().is_some_and(|batch| batch.lsn.chunk <= core.flushed)
+        {
+            self.lagging = Some(slot);
         }
     }
 
@@ -154,6 +167,7 @@ impl MoveScheduler {
     pub fn may_have_work(&self, flushed: u64, is_behind: bool) -> bool {
         self.due_logs.front().is_some_and(|&(chunk, _)| chunk <= flushed)
             || (is_behind && self.waiting.first().is_some_and(|(lsn, _)| lsn.chunk <= flushed))
+            || self.lagging.is_some()
             || !self.unchecked_folders.is_empty()
     }
 
@@ -187,6 +201,11 @@ impl MoveScheduler {
         if let Some(&(lsn, slot)) = self.waiting.first()
             && lsn.chunk <= core.flushed
             && (is_behind || target.is_some_and(|target| lsn <= target))
+        {
+            return Some(slot);
+        }
+        if let Some(slot) = self.lagging.take()
+            && core.logs.live(slot).is_some_and(|log| log.work.task.is_none())
         {
             return Some(slot);
         }

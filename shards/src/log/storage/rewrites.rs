@@ -28,6 +28,9 @@ use crate::log::{Note, Slot};
 use crate::marks::{self, RareBranch};
 use crate::time::Instant;
 
+/// The rate of an evacuation that gives way to appends. A repair does not, since records lack a copy meanwhile.
+const YIELDING_BYTES_PER_SECOND: u64 = 8 * 1024 * 1024;
+
 #[derive(Debug, Default)]
 pub(super) struct Rewriter {
     running: Option<Box<RunningRewrite>>,
@@ -256,12 +259,15 @@ impl Rewriter {
         scrubber: &mut Scrubber,
         replicas: &dyn ReplicationStateSource,
     ) {
-        let (now, rate) = (core.now, core.repair_rate());
+        let now = core.now;
         let may_go_on = |r: &&mut Box<RunningRewrite>| {
             matches!(r.waits, RewriteWait::No | RewriteWait::ForLog) && r.paused_until <= now
         };
         let Some(rewriting) = self.running.as_mut().filter(may_go_on) else { return };
         let slot = rewriting.slot;
+        rewriting.job.piece_bytes = core.piece_bytes().filter(|_| rewriting.is_evacuation);
+        let rate =
+            if rewriting.job.piece_bytes.is_some() { YIELDING_BYTES_PER_SECOND } else { core.repair_rate() };
         match rewriting.job.next(&StoredEpochs(replicas.epochs(slot))) {
             RewriteStep::Disk(todo) => {
                 (rewriting.waits, rewriting.paused_until) =

@@ -261,6 +261,8 @@ impl Storage {
         if self.core.shutdown() == StorageShutdown::Dropping
             && self.core.is_running()
             && self.write_drops() != Err(AppendRefused::Overloaded)
+            && !(self.removals.has_departures()
+                && self.core.journal.as_ref().is_some_and(|journal| journal.is_creating_file()))
         {
             self.core.advance_shutdown(StorageShutdown::Flushing);
             let journal = self.core.journal.as_mut().expect("the storage is running");
@@ -493,7 +495,15 @@ impl Storage {
             return false;
         }
         let arrived_ms = self.core.wall_ms_at(batch.arrived);
-        mover::begin_move(&mut self.core, &mut self.agenda, slot, MoveLimits { flushed: upto, arrived_ms });
+        let may_give_way = !self.core.logs.is_leaving(slot) && self.backlog.may_give_way(&self.core);
+        let bytes_max = self.core.piece_bytes().filter(|_| may_give_way).unwrap_or(PUT_BYTES_MAX);
+        self.core.pieces.on_copy_begun();
+        mover::begin_move(
+            &mut self.core,
+            &mut self.agenda,
+            slot,
+            MoveLimits { flushed: upto, arrived_ms, bytes_max },
+        );
         false
     }
 

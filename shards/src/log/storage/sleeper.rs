@@ -53,6 +53,11 @@ impl<T> Sleeper<T> {
         Self { job, alarm: Alarm::default() }
     }
 
+    #[cfg(test)]
+    pub fn is_asleep(&self) -> bool {
+        self.alarm.is_set()
+    }
+
     /// Returns the job for a change that gives it no work.
     pub(super) fn without_waking(&mut self) -> &mut T {
         &mut self.job

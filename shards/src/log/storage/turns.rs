@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use super::sleeper::{Alarm, Sleeper};
 use super::{ReplicationStateSource, Storage, StorageEvent};
+use crate::handoff::Position;
+use crate::ids::PartitionId;
 use crate::log::Lsn;
 use crate::log::disk::DiskOp;
 use crate::time::{Instant, earliest};
@@ -27,6 +29,8 @@ pub(super) struct Turns {
     had_timers: bool,
     /// Whether the last poll has woken no job and changed nothing, so that another one would find no work either.
     pub was_idle: bool,
+    /// Whether the open chunk has grown while the storage slept.
+    has_grown: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -165,6 +169,17 @@ impl Storage {
         }
     }
 
+    /// Whether a longer open chunk has given a job work, or a deadline before `alarm`.
+    fn is_woken_by_growth(&self, alarm: Alarm, replicas: &dyn ReplicationStateSource) -> bool {
+        self.is_woken(Job::Rolls, replicas)
+            || self.is_woken(Job::Adoption, replicas)
+            || self.is_woken(Job::Moves, replicas)
+            || self.is_woken(Job::Retention, replicas)
+            || self.is_woken(Job::Checkpoint, replicas)
+            || !alarm.is_in_time_for(self.core.space.due())
+            || !alarm.is_in_time_for(self.budget.as_ref().and_then(|budget| budget.due()))
+    }
+
     /// Runs a job. One with timers then falls asleep.
     fn step(&mut self, job: Job, replicas: &dyn ReplicationStateSource) {
         let next_tick = self.turns.next_tick;
@@ -255,9 +270,26 @@ impl Storage {
 
 /// These take the place of the methods of [`Storage`], and ask it nothing while it sleeps.
 impl Sleeper<Storage> {
+    /// Runs a step of an append, which adds at most one entry. If that only extends the open chunk, the storage sleeps on.
+    #[inline]
+    pub fn appending<T>(&mut self, step: impl FnOnce(&mut Storage) -> T) -> T {
+        let storage = self.without_waking();
+        let result = step(storage);
+        storage.turns.has_grown = true;
+        if !storage.core.journal.as_ref().is_some_and(|journal| journal.is_collecting()) {
+            self.alarm = Alarm::default();
+        }
+        result
+    }
+
     #[inline]
     pub fn poll_event(&mut self) -> Option<StorageEvent> {
         if self.alarm.is_set() { None } else { self.without_waking().poll_event() }
+    }
+
+    #[inline]
+    pub fn poll_stored(&mut self) -> Option<(PartitionId, Option<Position>)> {
+        self.without_waking().poll_stored()
     }
 
     #[inline]
@@ -275,6 +307,9 @@ impl Sleeper<Storage> {
         }
         let (alarm, storage) = (self.alarm, self.without_waking());
         storage.core.now = now;
+        if std::mem::take(&mut storage.turns.has_grown) && storage.is_woken_by_growth(alarm, replicas) {
+            return self.poll_awake(now, replicas);
+        }
         storage.core.reader.on_time(now);
         if storage.turns.has_checks {
             let before = storage.footprint();
@@ -292,6 +327,7 @@ impl Sleeper<Storage> {
 
     fn poll_awake(&mut self, now: Instant, replicas: &dyn ReplicationStateSource) -> Option<DiskOp> {
         let storage: &mut Storage = self;
+        storage.turns.has_grown = false;
         let op = storage.poll_op(now, replicas);
         if op.is_none() && storage.turns.was_idle {
             storage.pump();

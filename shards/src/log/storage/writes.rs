@@ -38,6 +38,8 @@ pub(super) struct MoveLimits {
     pub flushed: u64,
     /// When the first of these batches arrived, in ms since the epoch.
     pub arrived_ms: i64,
+    /// The largest size of the write, unless its first batch is larger.
+    pub bytes_max: u64,
 }
 
 /// Gathers frames into the parts (iovecs) of one vectored write. Small batches are copied into a shared buffer. Each
@@ -114,6 +116,11 @@ pub(super) fn prepare_move(log: &PartitionLog, limits: MoveLimits) -> Option<(Se
     let name = log.name(&segment);
     let seed = Seed::of_segment(&name);
     let mut gather = FrameGatherer::default();
+    if first.bytes.len() < PART_BYTES_MIN {
+        // A buffer that grows would copy the batches again.
+        let frames = log.tail.unmoved_bytes().min(COPIED_BYTES_MAX as u64) / 8 * 9;
+        gather.buffer.reserve(frames.min(limits.bytes_max) as usize);
+    }
     let position = if is_new {
         gather.buffer.put_slice(&SegmentHeader { name, begun_ms: segment.begun_ms }.to_bytes());
         0
@@ -125,7 +132,7 @@ pub(super) fn prepare_move(log: &PartitionLog, limits: MoveLimits) -> Option<(Se
         let frame = frame_bytes(&batch.bytes);
         let fits = gather.has_room()
             && batch.base == segment.end
-            && bytes + frame <= PUT_BYTES_MAX
+            && bytes + frame <= limits.bytes_max
             && segment.bytes + frame <= u64::from(log.config.segment_bytes);
         if count > 0 && !fits {
             break;

@@ -396,6 +396,7 @@ impl<M: Machine> ShardDriver<M> {
             self.machine.handle(now, input);
         });
         if stop {
+            self.files.give_up_zeros();
             self.listeners.stop(&mut self.ring);
         }
     }

@@ -149,7 +149,7 @@ impl AppendQueue {
         if core.storage.is_below_floor() {
             return true;
         }
-        if core.storage.is_overloaded(len, is_modest) {
+        if core.storage.appending(|it| it.is_overloaded(len, is_modest)) {
             return false;
         }
         if is_modest {

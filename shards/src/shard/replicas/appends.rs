@@ -159,12 +159,14 @@ impl Appender<'_> {
         let urgency =
             if header.attributes.is_control() { Urgency::Sync } else { urgency(partition.durability()) };
         if partition.compares {
-            self.core.storage.mark_committed(self.core.now, slot, partition.high_watermark(), bytes.len());
+            self.core.storage.appending(|it| {
+                it.mark_committed(self.core.now, slot, partition.high_watermark(), bytes.len())
+            });
         }
         let marker = self
             .core
             .storage
-            .append(self.core.now, slot, base, epoch, header, bytes, urgency)
+            .appending(|it| it.append(self.core.now, slot, base, epoch, header, bytes, urgency))
             .map_err(refused)?;
         partition.appended(self.core.now, header, base);
         let end = partition.log_end();

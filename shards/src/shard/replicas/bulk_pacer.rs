@@ -62,6 +62,12 @@ impl BulkPacer {
         self.bulk_bytes += len;
     }
 
+    /// Whether the last `len` bytes have filled half of the window. A flush now may end before the rest is full.
+    pub fn wants_early_flush(&self, len: usize) -> bool {
+        let half = self.window_bytes / 2;
+        !self.are_flushes_slow && (half..half + len).contains(&self.bulk_bytes)
+    }
+
     pub fn on_flushed(&mut self, upto: Marker) {
         self.flushed = upto;
         while let Some(&(marker, bytes)) = self.bulk.front()

@@ -93,6 +93,9 @@ impl Pacing {
         // Another leader's bulk is paced there. Counted here, it could shut out this shard's own for good.
         } else if !matches!(flow, WriterFlow::Replicated(_)) {
             self.bulk_pacer.on_bulk(core.now, marker, len);
+            if len <= self.fairness().small_bytes && self.bulk_pacer.wants_early_flush(len) {
+                core.storage.flush_soon();
+            }
         }
     }
 

@@ -45,9 +45,11 @@ pub(super) fn append_batch(
     let partition = &mut partitions[slot];
     let urgency = urgency(partition.durability());
     if partition.compares {
-        storage.mark_committed(core.now, slot, partition.high_watermark(), len);
+        storage.appending(|it| it.mark_committed(core.now, slot, partition.high_watermark(), len));
     }
-    let Ok(marker) = storage.append(core.now, slot, base, batch_epoch, &header, batch, urgency) else {
+    let Ok(marker) =
+        storage.appending(|it| it.append(core.now, slot, base, batch_epoch, &header, batch, urgency))
+    else {
         return Ok(None);
     };
     partition.replicated(core.now, &header, base, batch_epoch);

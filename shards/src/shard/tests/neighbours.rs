@@ -52,6 +52,20 @@ fn written_until(rig: &mut Rig, token: u64) -> usize {
 }
 
 #[test]
+fn only_an_append_that_needs_the_disk_wakes_the_storage() {
+    let mut rig = rig(Fairness::default(), |_| {});
+    (0..5).for_each(|_| _ = send(&mut rig, QUIET, 0, 200));
+    for (index, sleeps_on) in [(0, true), (1, false)] {
+        let reply_to = ReplyTo { shard: OTHER_SHARD, conn: ConnId(QUIET), token: Token(99) };
+        let op =
+            Op::Append { acks: Acks::All, deadline: rig.now + Duration::from_secs(30), records: batch("a") };
+        rig.shard.handle(rig.now, Input::Mail(ShardMail::Op { reply_to, partition: partition(index), op }));
+        assert_eq!(rig.shard.replicas.storage.is_asleep(), sleeps_on);
+        rig.drain();
+    }
+}
+
+#[test]
 fn a_backlog_holds_and_queues_only_the_producer_that_causes_it() {
     let mut rig = rig(Fairness::default(), |_| {});
     let bulk: Vec<u64> = (0..30).map(|_| send(&mut rig, BULK, 0, 200_000)).collect();
@@ -137,6 +151,20 @@ fn a_small_durable_append_waits_for_one_batch_of_bulk_at_most() {
         }
         // The first batches of bulk passed as modest.
         assert!(waited.len() > 5 && waited[1..].iter().all(|&bytes| bytes < 450_000), "{waited:?}");
+    }
+}
+
+#[test]
+fn small_appends_from_memory_wait_for_no_flush_beside_a_durable_one() {
+    let mut rig = rig(Fairness { modest_bytes: 1000, ..Fairness::default() }, |_| {});
+    let first = send(&mut rig, QUIET, 1, 200);
+    written_until(&mut rig, first);
+    for count in 0..400 {
+        let token = send(&mut rig, BULK, 0, 3000);
+        assert!(rig.base(token).is_some(), "{count}");
+        if count % 20 == 0 {
+            rig.run_disk();
+        }
     }
 }
 

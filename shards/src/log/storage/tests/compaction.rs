@@ -313,11 +313,16 @@ fn reads_before_during_and_after_a_job_find_the_newest_of_each_key() {
 fn replaced_files_go_with_a_checkpoint_that_comes_within_a_minute() {
     let (mut rig, slot) = with_running_job(4);
     rig.settle();
-    assert!(segments_on_disk(&rig, 0).len() > segments_in_memory(&rig, slot).len());
+    let mut replaced = segments_on_disk(&rig, 0);
+    replaced.retain(|name| !segments_in_memory(&rig, slot).contains(name));
     let checkpoints = rig.storage.stats().checkpoints;
     rig.wait(61_000);
     rig.settle();
     assert_eq!(rig.storage.stats().checkpoints, checkpoints + 1);
+    assert!(!replaced.is_empty() && segments_on_disk(&rig, 0).iter().all(|name| !replaced.contains(name)));
+    // The checkpoint has written the last batches, which may have led to a further compaction.
+    rig.wait(61_000);
+    rig.settle();
     assert_eq!(segments_on_disk(&rig, 0), segments_in_memory(&rig, slot));
     assert_eq!(rig.storage.poll_timeout(), None, "an idle log wants no time");
 }

@@ -37,6 +37,19 @@ fn logs_that_outlive_most_others_keep_no_shared_file() {
 }
 
 #[test]
+fn an_evacuation_ends_beside_sparse_appends() {
+    let mut rig = with_survivors(2);
+    let before = adopted(&rig);
+    for _ in 0..300 {
+        super::pieces::trickle(&mut rig, 3, 1, crate::log::journal::Urgency::Lazy);
+        rig.wait(200);
+    }
+    assert!(rig.storage.core.piece_bytes().is_some());
+    assert!(adopted(&rig).iter().all(|name| !before.contains(name)));
+    rig.check_contents();
+}
+
+#[test]
 fn files_that_are_still_well_used_are_kept() {
     let mut rig = with_survivors(46);
     let before = adopted(&rig);

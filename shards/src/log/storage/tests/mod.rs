@@ -5,6 +5,7 @@ mod adoption;
 mod compaction;
 mod drops;
 mod evacuation;
+mod pieces;
 mod quiet;
 mod rig;
 mod rules;

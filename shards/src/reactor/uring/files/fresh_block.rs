@@ -3,12 +3,13 @@
 
 use std::io;
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::BytesMut;
 
 use super::super::ring::{BlockingWork, FileCall};
 
 /// The thread may share a core with a shard, so it yields after each piece of this size.
 const PIECE_BYTES: usize = 64 * 1024;
+const PAGE_BYTES_MIN: usize = 4096;
 
 pub(super) struct FreshBlock(pub BytesMut);
 
@@ -20,11 +21,12 @@ impl FreshBlock {
 
 impl BlockingWork for FreshBlock {
     fn run(&mut self) -> io::Result<()> {
-        while self.0.len() < self.0.capacity() {
+        for piece in self.0.spare_capacity_mut().chunks_mut(PIECE_BYTES) {
             std::thread::yield_now();
-            self.0.put_bytes(0, PIECE_BYTES.min(self.0.capacity() - self.0.len()));
+            for byte in piece.iter_mut().step_by(PAGE_BYTES_MIN) {
+                byte.write(0);
+            }
         }
-        self.0.clear();
         Ok(())
     }
 }

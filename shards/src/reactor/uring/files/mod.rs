@@ -31,6 +31,7 @@ mod read_buffers;
 mod removal;
 mod schedule;
 mod window;
+mod zeros;
 
 use std::collections::VecDeque;
 use std::ffi::CString;
@@ -61,12 +62,13 @@ pub(super) use journal::JournalDir;
 use journal::{JournalWrite, check_parts};
 use paced::SchedulerTicket;
 pub(super) use partitions::PartitionsDir;
-use prepare::{PrepareJob, ZeroBuffer};
+use prepare::PrepareJob;
 use read::{FileRead, ReadCheck};
 #[cfg(test)]
 pub(super) use removal::FileRemoval;
 pub(crate) use schedule::SharedDevice;
 use schedule::{DiskScheduler, SMALL_BYTES};
+use zeros::ZeroPacer;
 
 /// Maximum size of one write or read, in bytes. A larger request is a bug in the caller.
 const TRANSFER_MAX: usize = 1 << 30;
@@ -153,7 +155,11 @@ pub(super) struct ShardFiles {
     journal: JournalDir,
     partitions: PartitionsDir,
     descriptors: DescriptorBudget,
-    zeros: ZeroBuffer,
+    zeros: ZeroPacer,
+    /// The operation whose next zeros wait for the journal.
+    paused_zeros: Option<u32>,
+    /// The number of the journal's writes at the last write-back.
+    written_back_at: u64,
     /// The journal's files that are open.
     open: Map<FileNo, Fd>,
     /// The newest journal file that also serves as a segment, through a hard link. Only full files are linked, so a
@@ -204,7 +210,9 @@ impl ShardFiles {
             journal,
             partitions,
             descriptors,
-            zeros: ZeroBuffer::default(),
+            zeros: ZeroPacer::default(),
+            paused_zeros: None,
+            written_back_at: 0,
             open: Map::default(),
             linked: None,
             ops: Vec::new(),
@@ -255,6 +263,7 @@ impl ShardFiles {
             .drain(..)
             .chain(self.next_parent_flush_waiters.drain(..))
             .chain(self.descriptors.drain())
+            .chain(self.paused_zeros.take())
             .collect::<Vec<_>>();
         for slot in waiting.into_iter().chain(self.scheduler.drain()) {
             self.release(slot);
@@ -280,8 +289,8 @@ impl ShardFiles {
                 }
             }
             DiskOp::Prepare { op, file, size } => {
-                let prepare = PrepareJob::new(op, file, size, Some(self.zeros.get()));
-                self.submit(ring, FileOp::Prepare(Box::new(prepare)));
+                let zeros = self.zeros.begin(self.now, size, self.scheduler.is_urgent(self.now));
+                self.submit(ring, FileOp::Prepare(Box::new(PrepareJob::new(op, file, size, zeros))));
             }
             DiskOp::Allocate { op, file, size } => {
                 self.submit(ring, FileOp::Prepare(Box::new(PrepareJob::new(op, file, size, None))));
@@ -304,8 +313,8 @@ impl ShardFiles {
                 assert!(Some(file) > self.linked, "{file} is written although it was full");
                 let len = check_parts(&parts, position);
                 self.counters.writes += 1;
+                self.zeros.on_write(self.now, (file, position), len, sync);
                 if len > SMALL_BYTES {
-                    self.zeros.on_bulk(len);
                     self.bulk_until = self.now + BULK_LOCK_LINGER;
                 }
                 match self.journal_file(file) {
@@ -458,7 +467,7 @@ impl ShardFiles {
             FileOp::SyncJournal { .. } => Some(checked(result).map(drop)),
             FileOp::Read { read, .. } => read.on_result(result),
             FileOp::Prepare(prepare) => {
-                prepare.is_needed_soon = self.zeros.are_in_the_way();
+                prepare.is_needed_soon = prepare.progress().is_some_and(|of| self.zeros.are_in_the_way(of));
                 prepare.on_result(result)
             }
             FileOp::File(job) => job.on_result(result, &mut self.partitions),
@@ -504,6 +513,7 @@ impl ShardFiles {
     fn end(&mut self, ring: &mut Ring, op: FileOp, result: i32, outcome: Result<(), DiskError>) {
         match op {
             FileOp::Write(write) => {
+                self.zeros.on_written();
                 let (event, fd) = write.finish(outcome);
                 self.events.push(event);
                 self.release_file(ring, fd);
@@ -548,11 +558,8 @@ impl ShardFiles {
         if matches!(job.action, FileAction::Put(_) | FileAction::Cut { .. }) {
             self.partitions.changed(job.file);
         }
-        if let FileAction::Put(gather) = &job.action
-            && let Some(back) = self.partitions.written(job.file, gather.position(), gather.done())
-        {
-            self.counters.write_backs += 1;
-            self.submit(ring, FileOp::WriteBack(back));
+        if let FileAction::Put(gather) = &job.action {
+            self.write_back(ring, job.file, gather.position(), gather.done());
         }
         let (event, fd) = job.finish(outcome);
         self.events.push(event);

@@ -7,10 +7,12 @@ use std::os::fd::RawFd;
 use std::time::Duration;
 
 use super::super::ring::Ring;
+use super::partitions::WRITE_BACK_BYTES;
 use super::schedule::{IoClass, IoDemand, IoDirection, IoGrant, SMALL_BYTES};
+use super::zeros::WRITES_PER_PIECE;
 use super::{FileOp, ShardFiles, TRANSFER_MAX};
-use crate::log::disk::{DiskError, DiskPurpose};
-use crate::time::Instant;
+use crate::log::disk::{DiskError, DiskPurpose, FileName};
+use crate::time::{Instant, earliest};
 
 /// The window grows only while it is used, so the shard's pacing of bulk has to follow it closely.
 const WINDOW_OFFER_INTERVAL: Duration = Duration::from_millis(10);
@@ -42,6 +44,7 @@ impl ShardFiles {
     pub fn agree_on_window(&mut self, agree: impl FnOnce(usize, bool) -> Option<usize>) {
         if self.window_offer_due <= self.now {
             self.window_offer_due = self.now + WINDOW_OFFER_INTERVAL;
+            self.zeros.are_flushes_slow = self.scheduler.are_flushes_slow();
             if let Some(bytes) = agree(self.scheduler.window_bytes(), self.scheduler.are_flushes_slow()) {
                 self.scheduler.fix_window(bytes);
             }
@@ -51,6 +54,9 @@ impl ShardFiles {
     /// Starts the steps that the scheduler lets go. Call this at the end of each turn, and at [`Self::due`].
     pub fn dispatch(&mut self, ring: &mut Ring) {
         self.resume_waiting(ring);
+        if let Some(slot) = self.paused_zeros.take() {
+            self.schedule(ring, slot);
+        }
         while let Some(fd) = self.partitions.closing.pop() {
             self.release_file(ring, fd);
         }
@@ -67,16 +73,51 @@ impl ShardFiles {
     }
 
     pub fn due(&self) -> Option<Instant> {
-        self.scheduler.due(self.now).into_iter().chain(self.descriptors.retry_at).min()
+        let zeros = self.paused_zeros.map(|_| self.zeros.pauses_at);
+        earliest([self.scheduler.due(self.now), self.descriptors.retry_at, zeros])
+    }
+
+    /// Completes the next journal file without its zeros, since a stop may wait for it.
+    pub fn give_up_zeros(&mut self) {
+        self.zeros.give_up();
+    }
+
+    /// Notes a write to the page cache, and passes it on to the disk once enough has gathered.
+    pub(super) fn write_back(&mut self, ring: &mut Ring, file: FileName, position: u64, len: u64) {
+        let has_earned = self.counters.writes >= self.written_back_at + WRITES_PER_PIECE;
+        let bytes_min = match len <= SMALL_BYTES as u64 {
+            true if has_earned && self.scheduler.is_any_urgent(self.now) => SMALL_BYTES as u64,
+            true => WRITE_BACK_BYTES / 4,
+            false => WRITE_BACK_BYTES,
+        };
+        if let Some(back) = self.partitions.written(file, position..position + len, bytes_min) {
+            self.written_back_at = self.counters.writes;
+            self.counters.write_backs += 1;
+            self.submit(ring, FileOp::WriteBack(back));
+        }
     }
 
     /// Submits the next step of the operation in `slot`, or leaves it to the scheduler.
     pub(super) fn schedule(&mut self, ring: &mut Ring, slot: u32) {
         let ticket = &mut self.tickets[slot as usize];
-        let op = self.ops[slot as usize].as_ref().expect("the operation was put there");
+        let op = self.ops[slot as usize].as_mut().expect("the operation was put there");
+        if let FileOp::Prepare(prepare) = op
+            && let Some(progress) =
+                prepare.progress().filter(|_| self.journal.direct && self.paused_zeros.is_none())
+        {
+            let Some(bytes) = self.zeros.poll_piece(self.now, progress) else {
+                self.paused_zeros = Some(slot);
+                return;
+            };
+            prepare.piece_bytes = bytes;
+            // The journal's next flush empties the disk's cache of so little.
+            if bytes <= SMALL_BYTES {
+                return self.push(ring, slot);
+            }
+        }
         if self.stopping || !self.scheduler.is_any_urgent(self.now) {
             // Zeros are never urgent, and the first small append should not have to flush them.
-            ticket.is_slice = matches!(op, FileOp::Prepare(prepare) if prepare.writes());
+            ticket.is_slice = matches!(op, FileOp::Prepare(prepare) if prepare.progress().is_some());
             return self.push(ring, slot);
         }
         let Some(mut demand) = op.demand() else { return self.push(ring, slot) };

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -22,14 +23,14 @@ use rustix::fs::{Mode, OFlags};
 use super::Fd;
 use super::dontcache::DontCacheSupport;
 use crate::ids::{Map, PartitionId};
-use crate::log::disk::{DiskError, FileName, FolderName};
+use crate::log::disk::{DiskError, FileName, FolderName, SECTOR};
 use crate::reactor::lifecycle::StartError;
 
 /// The shard starts kernel writeback of a file each time this many bytes have been written to it. This cuts the tail
 /// latency of journal flushes. Measurements on a shared host writing 286 MiB/s:
 /// - The slowest flushes took 22-32 ms with early writeback and 218-249 ms without. The p50 and p99 did not change.
 /// - A sync after writing 64 MiB took 1-5 ms with early writeback and 360-400 ms without.
-const WRITE_BACK_BYTES: u64 = 1024 * 1024;
+pub(super) const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 
 pub(in crate::reactor::uring) struct PartitionsDir {
     pub path: PathBuf,
@@ -300,17 +301,19 @@ impl PartitionsDir {
         self.update(file, |open| open.changes += 1);
     }
 
-    /// Records a write of `len` bytes at `position`. Once the recorded writes span `WRITE_BACK_BYTES`, returns their
-    /// range so that the caller can start writeback.
-    pub(super) fn written(&mut self, file: FileName, position: u64, len: u64) -> Option<WriteBack> {
+    /// Records a write. Once the recorded writes span `bytes_min`, returns their range so that the caller can start
+    /// writeback.
+    pub(super) fn written(&mut self, file: FileName, range: Range<u64>, bytes_min: u64) -> Option<WriteBack> {
         let open = self.open.get_mut(&file)?;
-        let (start, end) = open.unwritten.unwrap_or((position, position));
-        let (start, end) = (start.min(position), end.max(position + len));
-        if end - start < WRITE_BACK_BYTES {
+        let (start, end) = open.unwritten.unwrap_or((range.start, range.start));
+        let (start, end) = (start.min(range.start), end.max(range.end));
+        if end - start < bytes_min {
             open.unwritten = Some((start, end));
             return None;
         }
-        open.unwritten = None;
+        // The next write changes the last page again, and might have to wait for its writeback.
+        let end = end - end % SECTOR as u64;
+        open.unwritten = Some((end, end));
         let len = u32::try_from(end - start).unwrap_or(u32::MAX);
         Some(WriteBack { fd: Rc::clone(&open.fd), position: start, len })
     }

@@ -9,50 +9,17 @@
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 
 use rustix::fs::OFlags;
 
 use super::super::buffers::AlignedBuf;
 use super::super::ring::{FileCall, PathAt, is_transient};
 use super::journal::JournalDir;
+use super::zeros::{ZERO_WRITE_BYTES, ZeroProgress};
 use super::{TEMPORARY, checked};
 use crate::log::disk::{DiskError, FileNo, OpNo, SECTOR};
 use crate::refusals::Feature;
-
-/// The number of zero bytes that one operation writes.
-const ZERO_WRITE_BYTES: usize = 1024 * 1024;
-
-/// A file gets no further zeros once this much bulk was written to the journal meanwhile. Bulk gains little from them,
-/// and will need the file before they are done.
-const BULK_BYTES_MAX: usize = 8 * 1024 * 1024;
-
-/// A shared buffer of zeros for filling new journal files. It is allocated only while a file is being prepared.
-#[derive(Default)]
-pub(super) struct ZeroBuffer {
-    buffer: Weak<AlignedBuf>,
-    /// The bulk that the journal has written since the last file was begun.
-    bulk_bytes: usize,
-}
-
-impl ZeroBuffer {
-    pub fn get(&mut self) -> Rc<AlignedBuf> {
-        self.bulk_bytes = 0;
-        self.buffer.upgrade().unwrap_or_else(|| {
-            let zeros = Rc::new(AlignedBuf::zeroed(ZERO_WRITE_BYTES));
-            self.buffer = Rc::downgrade(&zeros);
-            zeros
-        })
-    }
-
-    pub fn on_bulk(&mut self, bytes: usize) {
-        self.bulk_bytes = self.bulk_bytes.saturating_add(bytes);
-    }
-
-    pub fn are_in_the_way(&self) -> bool {
-        self.bulk_bytes >= BULK_BYTES_MAX
-    }
-}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PrepareStep {
@@ -81,6 +48,8 @@ pub(super) struct PrepareJob {
     is_allocated: bool,
     /// Whether the remaining zeros may be left out.
     pub is_needed_soon: bool,
+    /// The most zeros that the next step writes.
+    pub piece_bytes: usize,
 }
 
 impl PrepareJob {
@@ -98,18 +67,20 @@ impl PrepareJob {
             step: PrepareStep::Open,
             is_allocated: false,
             is_needed_soon: false,
+            piece_bytes: ZERO_WRITE_BYTES,
         }
     }
 
-    /// Whether the current step is a write.
-    pub fn writes(&self) -> bool {
-        matches!(self.step, PrepareStep::Zero { .. })
+    /// Returns how far the zeros reach, if the current step writes more.
+    pub fn progress(&self) -> Option<ZeroProgress> {
+        let PrepareStep::Zero { done } = self.step else { return None };
+        Some(ZeroProgress { file: self.file, done, size: self.size })
     }
 
     /// Returns how many zeros the current step may write.
     pub fn unwritten(&self) -> usize {
         if let PrepareStep::Zero { done } = self.step {
-            (self.size - done).min(ZERO_WRITE_BYTES as u64) as usize
+            (self.size - done).min(self.piece_bytes.min(ZERO_WRITE_BYTES) as u64) as usize
         } else {
             0
         }
