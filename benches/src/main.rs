@@ -92,6 +92,7 @@ mod groups;
 mod kafka;
 mod load;
 mod metadata;
+mod parallel;
 mod poller;
 mod readback;
 mod report;
@@ -103,6 +104,7 @@ mod tls_cost;
 mod units;
 mod waiting;
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
@@ -119,7 +121,7 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(error) => {
-            eprintln!("error: {error:#}");
+            let _ = writeln!(std::io::stderr(), "error: {error:#}");
             ExitCode::from(2)
         }
     }

@@ -21,6 +21,7 @@ use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
 use crate::load::steering::{RunSteering, SteeredPartition};
 use crate::load::worker::{ConsumeTarget, LoadWorker, WorkerPlan};
 use crate::load::{LoadWire, RunClock};
+use crate::parallel::in_parallel;
 use crate::readback::{TopicFacts, TopicRequest, TopicWatch};
 use crate::report::summary::{LogGrowth, RunConfig, RunMode, RunSummary};
 use crate::report::{ReportFiles, note};
@@ -35,6 +36,7 @@ const GROWTH_PATIENCE: Duration = Duration::from_secs(3);
 /// Length of the busy-poll before each scheduled send with `--spin`, in nanoseconds. A sleeping thread can wake up this
 /// late.
 const SPIN_NS: u64 = 100_000;
+const HANDSHAKES_MAX: usize = 32;
 const CONNECTIONS_MAX: usize = 20_000;
 const IN_FLIGHT_MAX: usize = 1 << 20;
 
@@ -114,11 +116,12 @@ pub fn prepare(target: &TargetArgs) -> Result<PreparedTopic> {
     Ok(PreparedTopic { directory, leaders, asked })
 }
 
+fn open(share: &ConnectionPartitions) -> Result<BrokerSocket> {
+    BrokerSocket::connect(share.leader, Duration::from_secs(30))
+        .with_context(|| format!("the leader of partition {} at {}", share.partitions[0], share.leader))
+}
+
 fn connect(shares: &[ConnectionPartitions]) -> Result<Vec<BrokerSocket>> {
-    let open = |share: &ConnectionPartitions| {
-        BrokerSocket::connect(share.leader, Duration::from_secs(30))
-            .with_context(|| format!("the leader of partition {} at {}", share.partitions[0], share.leader))
-    };
     shares.iter().map(open).collect()
 }
 
@@ -215,6 +218,14 @@ pub struct ProduceExtras {
 }
 
 impl ProduceExtras {
+    /// A steered run is one of many short steps. On a far link, one handshake after another would outlast its load.
+    fn connect(&self, shares: &[ConnectionPartitions]) -> Result<Vec<BrokerSocket>> {
+        match self.steering {
+            Some(_) => shares.chunks(HANDSHAKES_MAX).flat_map(|some| in_parallel(some, open)).collect(),
+            None => connect(shares),
+        }
+    }
+
     fn steered(&self, share: &ConnectionPartitions, is_producer: bool) -> Option<SteeredPartition> {
         let run = self.steering.clone()?;
         assert_eq!(share.partitions.len(), 1);
@@ -271,7 +282,7 @@ pub fn produce_with(args: &BenchProduceArgs, mode: RunMode, extras: &ProduceExtr
     };
     let payload = ProducePayload::new(&spec);
     let mut conns = Vec::new();
-    for (index, (share, stream)) in shares.iter().zip(connect(&shares)?).enumerate() {
+    for (index, (share, stream)) in shares.iter().zip(extras.connect(&shares)?).enumerate() {
         let mut own = spec.clone();
         if args.idempotent {
             (own.batch.producer_id, own.batch.producer_epoch) = client.init_producer_id()?;
@@ -366,7 +377,7 @@ fn consumer_lanes(
         None => (BTreeSet::from_iter(leaders.values()).len(), 1),
     };
     let (shares, _) = deal(leaders, connections);
-    let streams = connect(&shares)?;
+    let streams = extras.connect(&shares)?;
     let conn = |(index, (share, stream)): (usize, (&ConnectionPartitions, BrokerSocket))| {
         let position = |partition: &i32| ConsumeRange {
             partition: *partition,

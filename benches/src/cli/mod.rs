@@ -87,7 +87,8 @@ pub struct ClusterArgs {
     )]
     #[arg(default_value = "127.0.0.1:9092", value_delimiter = ',')]
     pub brokers: Vec<String>,
-    /// The admin address of every node, comma-separated, for its metrics [default: port 9094 of each node's host]
+    /// The admin address of every node, comma-separated, for its metrics. One is enough if all have its port
+    /// [default: port 9094 of each node's host]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub admin: Vec<String>,
     /// About how long the whole command takes

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use rustix::thread::{CpuSet, sched_getaffinity};
+
 use super::limit::GeneratorLoad;
 
 pub struct GeneratorReading {
@@ -17,6 +19,18 @@ fn numbers_of_first_line(path: &Path) -> Option<Vec<f64>> {
     Some(fs::read_to_string(path).ok()?.lines().next()?.split_whitespace().flat_map(str::parse).collect())
 }
 
+/// Returns all ticks and the idle ones of some cores, from the text of `/proc/stat`.
+fn ticks_of(cores: &CpuSet, stat: &str) -> [f64; 2] {
+    let of_core = |line: &str| {
+        let (core, ticks) = line.strip_prefix("cpu")?.split_once(' ')?;
+        core.parse().ok().filter(|core| *core < CpuSet::MAX_CPU && cores.is_set(*core))?;
+        let ticks: [f64; 8] = *Vec::from_iter(ticks.split(' ').flat_map(str::parse)).first_chunk()?;
+        let [_, _, _, idle, waiting_for_io, ..] = ticks;
+        Some([ticks.iter().sum(), idle + waiting_for_io])
+    };
+    stat.lines().filter_map(of_core).fold([0.0; 2], |sum, [all, idle]| [sum[0] + all, sum[1] + idle])
+}
+
 impl GeneratorReading {
     pub fn take() -> Option<GeneratorReading> {
         let worker = |task: PathBuf| {
@@ -27,13 +41,9 @@ impl GeneratorReading {
         let workers = BTreeMap::from_iter(
             fs::read_dir("/proc/self/task").ok()?.flatten().filter_map(|task| worker(task.path())),
         );
-        let ticks: [f64; 8] = *numbers_of_first_line(Path::new("/proc/stat"))?.first_chunk()?;
-        let [_, _, _, idle, waiting_for_io, ..] = ticks;
-        (!workers.is_empty()).then(|| GeneratorReading {
-            workers,
-            host_ticks: ticks.iter().sum(),
-            host_idle_ticks: idle + waiting_for_io,
-        })
+        let [host_ticks, host_idle_ticks] =
+            ticks_of(&sched_getaffinity(None).ok()?, &fs::read_to_string("/proc/stat").ok()?);
+        (!workers.is_empty()).then_some(GeneratorReading { workers, host_ticks, host_idle_ticks })
     }
 }
 
@@ -51,4 +61,17 @@ pub fn load(readings: &[(f64, GeneratorReading)], paused: f64) -> GeneratorLoad 
     let ticks = last.host_ticks - first.host_ticks;
     let host_busy = (ticks - (last.host_idle_ticks - first.host_idle_ticks)) / ticks.max(1.0);
     GeneratorLoad { running, waiting, paused, cores: shares.map(|[running, _]| running).sum(), host_busy }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_core_that_the_process_may_not_use_does_not_count() {
+        let mut cores = CpuSet::new();
+        cores.set(1);
+        let stat = "cpu  90 0 7 102 1 0 0 0\ncpu0 0 0 0 100 0 0 0 0\ncpu1 90 0 7 2 1 0 0 0\nctxt 5\n";
+        assert_eq!(ticks_of(&cores, stat), [100.0, 3.0]);
+    }
 }

@@ -9,6 +9,7 @@ mod summary;
 mod survey;
 mod topic;
 
+use std::io::{Write as _, stderr};
 use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
@@ -18,7 +19,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use self::html::page;
 use self::step::{LoadShape, Step, StepResult};
 use self::summary::{ClusterSummary, RateFigures, StepTotals};
-use self::survey::Survey;
+use self::survey::{Survey, SurveyedNode};
 use self::topic::OwnTopic;
 use crate::cli::ClusterArgs;
 use crate::cpu::BenchHost;
@@ -28,7 +29,7 @@ use crate::report::plot::micros;
 use crate::report::summary::TOOL;
 use crate::report::{self, ReportFiles};
 use crate::units::{byte_rate, counted, grouped, named, size, unix_ms};
-use crate::waiting::catch_signals;
+use crate::waiting::{catch_signals, check_signals};
 
 const CLIENT_ID: &str = "highwater-bench";
 /// The KiB of a batch and the batches in flight, for each partition. The search begins small, since a narrow link
@@ -48,6 +49,8 @@ const LADDER: [f64; 5] = [0.1, 0.3, 0.5, 0.7, 0.9];
 /// A step at the top rate lasts as long as so many others.
 const TOP_WEIGHT: usize = 2;
 const STEP_SECONDS_MIN: f64 = 0.1;
+/// No further round of the ladder begins after this multiple of `--duration`.
+const OVERTIME: f64 = 1.2;
 const SILENT_SECONDS_MAX: f64 = 30.0;
 
 /// Returns whether the run was whole, and all acknowledged records arrived.
@@ -76,6 +79,7 @@ pub fn run(args: &ClusterArgs, access: &AccessArgs) -> Result<bool> {
         .facts
         .nodes_down
         .extend(TopicWatch::start(&sweep.topic.directory, &TopicRequest::default()).finish().nodes_down);
+    sweep.other_runs = sweep.other_runs.take().or_else(|| sweep.topic.other_runs());
     let failures =
         Vec::from_iter(outcomes.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")));
     let failure = (!failures.is_empty()).then(|| failures.join("; "));
@@ -89,20 +93,13 @@ pub fn run(args: &ClusterArgs, access: &AccessArgs) -> Result<bool> {
     Ok(summary.failure.is_none())
 }
 
-/// Does `work` for all items at once, so that a far or silent node delays no other.
-fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
-    std::thread::scope(|scope| {
-        let threads = Vec::from_iter(items.into_iter().map(|item| scope.spawn(|| work(item))));
-        threads.into_iter().map(|thread| thread.join().expect("the work does not panic")).collect()
-    })
-}
-
 /// The steps of one run, and their results so far.
 struct Sweep<'a> {
     args: &'a ClusterArgs,
     survey: Survey,
     topic: OwnTopic,
     needs_new_topic: bool,
+    other_runs: Option<String>,
     began: Instant,
     started_unix_ms: u64,
     /// The weight of the steps to come, which share the time that is left.
@@ -130,6 +127,8 @@ impl<'a> Sweep<'a> {
         }
         survey.lack_of_metrics.iter().for_each(|lack| eprintln!("warning: {lack}"));
         let topic = OwnTopic::plan(args, &survey, batch_bytes + (1 << 20))?;
+        let other_runs = topic.other_runs();
+        other_runs.iter().for_each(|others| eprintln!("warning: {others}"));
         eprintln!(
             "Loading {} for about {:.0} s. The topic {} has {} with {}, and takes at most {} on a node.",
             counted(survey.live().count(), "node"),
@@ -144,6 +143,7 @@ impl<'a> Sweep<'a> {
             survey,
             topic,
             needs_new_topic: false,
+            other_runs,
             began,
             started_unix_ms,
             weight_left: 0,
@@ -169,6 +169,10 @@ impl<'a> Sweep<'a> {
         let top = RateFigures::of(&self.top).expect("there is a round").records_per_s.median;
         let mut rungs = LADDER.len();
         for round in 1..=rounds {
+            if round > 1 && self.began.elapsed() > self.args.duration.mul_f64(OVERTIME) {
+                report::note("the time is up, so the remaining rounds are left out");
+                break;
+            }
             for (rung, share) in LADDER.into_iter().enumerate().take(rungs) {
                 // A real producer's batches grow with the rate, and also with its wait for acknowledgements.
                 let batch = if self.args.batch.is_some() {
@@ -182,6 +186,9 @@ impl<'a> Sweep<'a> {
                 let is_swamped = result.run.troubles.unanswered > 0;
                 self.ladder[rung].push(result);
                 if is_swamped {
+                    report::note(
+                        "the cluster fell far behind, so this rate and higher ones are not offered again",
+                    );
                     rungs = rung;
                     break;
                 }
@@ -266,14 +273,31 @@ impl<'a> Sweep<'a> {
         }
     }
 
+    /// Keeps later steps from waiting for a dead node.
+    fn refresh_nodes(&mut self) -> Result<()> {
+        self.survey.refresh()?;
+        self.topic.directory.brokers = self.survey.live().map(SurveyedNode::address).collect();
+        Ok(())
+    }
+
     fn attempt(&mut self, name: &str, step: &Step) -> Result<StepResult> {
+        if !self.facts.nodes_down.is_empty() {
+            self.refresh_nodes()?;
+        }
         self.topic.make_ready(&self.survey, self.needs_new_topic)?;
         let began = Instant::now();
-        let result = step.run(&self.survey, &self.topic)?;
+        // A node that has just died is still named as a leader.
+        let result = step.run(&self.survey, &self.topic).or_else(|error| {
+            check_signals()?;
+            report::note(&format!("the step could not begin: {error:#}"));
+            self.refresh_nodes()?;
+            step.run(&self.survey, &self.topic)
+        })?;
         self.overhead_s = (began.elapsed().as_secs_f64() - step.seconds).max(0.0);
         self.needs_new_topic = result.has_filled_room;
         let (run, totals) = (&result.run, &mut self.totals);
-        eprintln!(
+        writeln!(
+            stderr(),
             "{:>4.0} s  {name:<13} batches of {:<5} {:>11} records/s {:>11}   p50 {:>8}   p99 {:>8}",
             self.began.elapsed().as_secs_f64(),
             step.shape.batch,
@@ -281,7 +305,7 @@ impl<'a> Sweep<'a> {
             byte_rate(result.rate() * step.record_bytes as f64),
             micros(run.latency.p50_us),
             micros(run.latency.p99_us)
-        );
+        )?;
         run.topic.iter().for_each(|facts| self.facts.include(facts));
         if let Some(failure) = &run.failure {
             bail!("{failure}");
@@ -323,7 +347,7 @@ impl<'a> Sweep<'a> {
             failure,
             warnings: Vec::new(),
         };
-        Some(summary.with_warnings(self.survey.lack_of_metrics))
+        Some(summary.with_warnings(self.survey.lack_of_metrics, self.other_runs))
     }
 
     /// Returns this process's command line for a shell, with what the cluster's size has decided.

@@ -8,18 +8,20 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use super::generator::{self, GeneratorReading};
-use super::in_parallel;
 use super::limit::Evidence;
 use super::metrics::{self, Scrape};
 use super::survey::{Survey, SurveyedNode};
 use super::topic::OwnTopic;
 use crate::cli::{BenchCommand, BenchProduceArgs};
 use crate::load::steering::RunSteering;
+use crate::parallel::in_parallel;
 use crate::report::summary::{RunMode, RunSummary};
 use crate::run::{self, ProduceExtras};
 use crate::waiting::check_signals;
 
 const WARMUP_SHARE: f64 = 0.2;
+/// How long after its end a step may still send records that were due in it.
+const BACKLOG_S_MAX: f64 = 2.0;
 const READINGS: u32 = 8;
 const TICK: Duration = Duration::from_millis(10);
 const DISK_LOOK_INTERVAL_S: f64 = 0.25;
@@ -74,7 +76,9 @@ impl Step {
 
     pub fn run(&self, survey: &Survey, topic: &OwnTopic) -> Result<StepResult> {
         let args = self.args(topic)?;
-        let steering = RunSteering::new(topic.partitions(), self.shape.batch * self.shape.in_flight);
+        let backlog_end_ns = ((self.seconds + BACKLOG_S_MAX) * 1e9) as u64;
+        let steering =
+            RunSteering::new(topic.partitions(), self.shape.batch * self.shape.in_flight, backlog_end_ns);
         let extras = ProduceExtras { steering: Some(steering.clone()), span: None };
         let watch = StepWatch { steering: &steering, seconds: self.seconds };
         let node_load = |node: &SurveyedNode| {

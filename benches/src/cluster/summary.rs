@@ -124,7 +124,11 @@ pub struct ClusterSummary {
 }
 
 impl ClusterSummary {
-    pub fn with_warnings(mut self, lack_of_metrics: Option<String>) -> ClusterSummary {
+    pub fn with_warnings(
+        mut self,
+        lack_of_metrics: Option<String>,
+        other_runs: Option<String>,
+    ) -> ClusterSummary {
         let at_rates = |is_meant: fn(&RateFigures) -> bool, what: &str| {
             let rates =
                 Vec::from_iter(self.ladder.iter().filter(|rate| is_meant(rate)).map(RateFigures::offered));
@@ -138,7 +142,7 @@ impl ClusterSummary {
             retried_requests: retried, unanswered_requests: unanswered, steps_cut_short, ..
         } = self.totals;
         let errors = (retried + unanswered > 0).then(|| {
-            format!("{retried} requests were repeated after an error, and {unanswered} were never answered")
+            format!("{retried} requests were repeated after an error, and {unanswered} were given up")
         });
         let cut_short = (steps_cut_short > 0).then(|| {
             format!(
@@ -156,6 +160,7 @@ impl ClusterSummary {
         let own_limit =
             own_limit.map(|it| format!("The top rate was limited by {}. {}", it.name, it.evidence));
         let own = warnings::those_with_text([
+            (WarningKind::OtherRun, other_runs),
             (WarningKind::NoMetrics, lack_of_metrics),
             (WarningKind::Errors, errors),
             (WarningKind::DiskRoom, cut_short),
@@ -207,6 +212,9 @@ impl ClusterSummary {
     pub fn arrivals(&self) -> String {
         let all = grouped(self.totals.acknowledged_records as f64);
         match self.totals.missing_records {
+            0 if self.failure.is_some() => {
+                format!("{all} acknowledged records arrived, not counting an unfinished step")
+            }
             0 => format!("all {all} acknowledged records arrived"),
             missing => format!("{} of {all} acknowledged records did NOT arrive", grouped(missing as f64)),
         }

@@ -8,11 +8,12 @@ use highwater::cli::{AccessArgs, AdminArgs};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::CLIENT_ID;
 use super::metrics::Scrape;
-use super::{CLIENT_ID, in_parallel};
 use crate::cli::ClusterArgs;
 use crate::kafka::client::SetupClient;
 use crate::kafka::describe::{self, DiskUse, ListedCluster, ListedNode, SettingsOf};
+use crate::parallel::in_parallel;
 use crate::report::note;
 use crate::units::named;
 use crate::waiting::check_signals;
@@ -39,6 +40,9 @@ pub struct SurveyedNode {
     pub settings: BTreeMap<String, String>,
     #[serde(skip)]
     pub admin: Option<AdminArgs>,
+    /// Whether the node has gone down since the survey.
+    #[serde(skip)]
+    pub is_lost: bool,
 }
 
 impl SurveyedNode {
@@ -125,14 +129,32 @@ impl Survey {
     }
 
     pub fn live(&self) -> impl Iterator<Item = &SurveyedNode> {
-        self.nodes.iter().filter(|node| !node.listed.is_down)
+        self.nodes.iter().filter(|node| !node.listed.is_down && !node.is_lost)
+    }
+
+    /// Waits until each node answers or counts as down, and notes which ones are lost or back.
+    pub fn refresh(&mut self) -> Result<()> {
+        let (now, _) = reach_nodes(&Vec::from_iter(self.live().map(SurveyedNode::address)))?;
+        for node in &mut self.nodes {
+            node.is_lost = !now.nodes.iter().any(|it| it.id == node.listed.id && !it.is_down);
+        }
+        Ok(())
+    }
+
+    /// Nodes that `given` cannot cover are looked for at its port. A context, for example, names only one node.
+    fn admin_addresses(&self, given: &[String]) -> Vec<String> {
+        if given.len() >= self.live().count() {
+            return given.to_vec();
+        }
+        let port = given.first().and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+        let usual = self.live().map(|node| node.listed.address(port.unwrap_or(ADMIN_PORT)));
+        usual.filter(|address| !given.contains(address)).chain(given.iter().cloned()).collect()
     }
 
     fn find_admin_ports(&mut self, given: &[String], access: &AccessArgs, cluster_id: &str) {
-        let usual = Vec::from_iter(self.live().map(|node| node.listed.address(ADMIN_PORT)));
-        let addresses = if given.is_empty() { &usual } else { given };
+        let addresses = self.admin_addresses(given);
         let mut why = String::new();
-        for answers in in_parallel(addresses, |address| AdminAnswers::of(address, access, cluster_id)) {
+        for answers in in_parallel(&addresses, |address| AdminAnswers::of(address, access, cluster_id)) {
             match answers {
                 Ok(answers) => {
                     if let Some(node) =
@@ -173,5 +195,20 @@ fn reach_nodes(brokers: &[String]) -> Result<(ListedCluster, Vec<SurveyedNode>)>
             }
             Err(_) => std::thread::sleep(Duration::from_millis(500)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_admin_address_tells_the_port_of_all_nodes() {
+        let listed = ["a", "b"].map(|host| ListedNode { host: host.to_owned(), ..ListedNode::default() });
+        let nodes = listed.map(|listed| SurveyedNode { listed, ..SurveyedNode::default() }).into();
+        let survey = Survey { is_highwater: true, nodes, lack_of_metrics: None };
+        assert_eq!(survey.admin_addresses(&[]), ["a:9094", "b:9094"]);
+        assert_eq!(survey.admin_addresses(&["b:7".into()]), ["a:7", "b:7"]);
+        assert_eq!(survey.admin_addresses(&["c:7".into(), "c:8".into()]), ["c:7", "c:8"]);
     }
 }

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::DeleteTopicsRequest;
+use kafka_protocol::messages::{DeleteTopicsRequest, MetadataRequest};
 use kafka_protocol::protocol::Request as _;
 
+use super::CLIENT_ID;
 use super::survey::{Survey, SurveyedNode};
-use super::{CLIENT_ID, in_parallel};
 use crate::cli::ClusterArgs;
-use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, SetupClient, check, topic_name};
+use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, METADATA, SetupClient, check, topic_name};
 use crate::kafka::describe::{self, DiskUse};
+use crate::parallel::in_parallel;
 use crate::report::note;
 use crate::units::{size, unix_ms};
 use crate::waiting::until;
@@ -113,6 +114,24 @@ impl OwnTopic {
 
     pub fn partitions(&self) -> usize {
         self.spec.partitions as usize
+    }
+
+    /// Returns a warning if the cluster has topics of other runs.
+    pub fn other_runs(&self) -> Option<String> {
+        let mut client = self.directory.connect().ok()?;
+        let version = client.version(MetadataRequest::KEY, METADATA, "Metadata").ok()?;
+        let topics = client.call(&MetadataRequest::default().with_topics(None), version).ok()?.topics;
+        let names = topics.iter().filter_map(|topic| Some(topic.name.as_ref()?.as_str()));
+        let prefix = format!("{CLIENT_ID}-");
+        let others =
+            Vec::from_iter(names.filter(|name| name.starts_with(&prefix) && *name != self.spec.name));
+        (!others.is_empty()).then(|| {
+            format!(
+                "Another run has created {}. If that run still goes on, it spoils these figures. If it was killed, \
+                 `highwater topic delete` frees the room",
+                others.join(" and ")
+            )
+        })
     }
 
     /// Returns the share of its room that the run has used on a node. The disk's free space counts too, since journals,

@@ -130,7 +130,7 @@ impl<W: LoadWire> LoadConnection<W> {
         if self.is_held {
             self.free_since_ns = now_ns;
         }
-        self.is_held = self.steered.as_ref().is_some_and(SteeredPartition::must_wait);
+        self.is_held = self.steered.as_ref().is_some_and(|it| it.must_wait() || it.has_given_up(now_ns));
         loop {
             let Some(stream) = self.stream.as_mut() else { return false };
             while self.pending.len() < self.in_flight_max && self.outbox.accepts() && now_ns >= self.resume_ns

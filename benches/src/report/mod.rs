@@ -22,7 +22,8 @@ use summary::RunConfig;
 
 /// Prints a note to standard error, so that the note does not mix with the results.
 pub fn note(text: &str) {
-    eprintln!("note: {text}");
+    // A closed terminal must not keep a command from cleaning up.
+    let _ = writeln!(io::stderr(), "note: {text}");
 }
 
 /// Prints a progress line to standard error, with the throughput and latencies of a one-second period.
@@ -82,10 +83,10 @@ pub fn create_folder(folder: &Path) -> Result<()> {
 /// Prints a result as text, and with `--json` also as JSON.
 pub fn print(output: &OutputArgs, text: &str, summary: &impl Serialize) -> Result<()> {
     if output.json {
-        eprintln!("{text}");
-        println!("{}", serde_json::to_string_pretty(summary)?);
+        writeln!(io::stderr(), "{text}")?;
+        writeln!(io::stdout(), "{}", serde_json::to_string_pretty(summary)?)?;
     } else {
-        println!("{text}");
+        writeln!(io::stdout(), "{text}")?;
     }
     Ok(())
 }

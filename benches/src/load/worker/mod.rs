@@ -143,8 +143,10 @@ impl<W: LoadWire> LoadWorker<W> {
         if !is_over {
             return false;
         }
+        let has_given_up = self.conns[0].steered.as_ref().is_some_and(|it| it.has_given_up(now_ns));
         // A worker that wakes after the window has yet to release its last requests.
-        let has_sent_all = self.source.owed() == 0 && self.source.next_release_ns().is_none();
+        let has_sent_all =
+            (self.source.owed() == 0 || has_given_up) && self.source.next_release_ns().is_none();
         let is_idle = has_sent_all && self.conns.iter().all(LoadConnection::is_idle);
         is_idle || now_ns >= self.plan.window.end_ns.saturating_add(self.plan.drain_ns)
     }

@@ -5,6 +5,7 @@ use crate::floor::echo::EchoWire;
 use crate::load::SECOND;
 use crate::load::recorder::{IntervalStats, LatencyKind, RunPhase, WorkerReport};
 use crate::load::schedule::OpenLoopSchedule;
+use crate::load::steering::{RunSteering, SteeredPartition};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,6 +53,14 @@ struct Case {
 }
 
 fn run(address: std::net::SocketAddr, case: &Case) -> IntervalStats {
+    run_steered(address, case, None)
+}
+
+fn run_steered(
+    address: std::net::SocketAddr,
+    case: &Case,
+    steering: Option<&Arc<RunSteering>>,
+) -> IntervalStats {
     let end_ns = if case.quota.is_some() { u64::MAX } else { case.duration_ms * 1_000_000 };
     let window = MeasuredWindow { start_ns: 0, end_ns };
     let plan = WorkerPlan {
@@ -71,7 +80,10 @@ fn run(address: std::net::SocketAddr, case: &Case) -> IntervalStats {
     let conn = |index| {
         let wire = EchoWire { address, message: vec![1; MESSAGE_BYTES].into() };
         let stream = TcpStream::connect(address).unwrap();
-        LoadConnection::new(index, wire, stream, case.in_flight, 4096)
+        let mut conn = LoadConnection::new(index, wire, stream, case.in_flight, 4096);
+        conn.steered =
+            steering.cloned().map(|run| SteeredPartition { run, partition: index, is_producer: true });
+        conn
     };
     let conns = (0..case.connections).map(conn).collect();
     let (notes, seen) = channel();
@@ -106,6 +118,16 @@ fn a_stalled_server_shows_in_every_request_that_was_due_meanwhile() {
     let slow = slower_than(&total, Duration::from_millis(50));
     assert!(slow >= 240, "only {slow} requests felt the stall");
     assert!(total.latencies.max() >= STALL.as_nanos() as u64 * 95 / 100);
+}
+
+#[test]
+fn a_steered_open_loop_gives_up_its_backlog() {
+    let pace = LoadPacing::Open(OpenLoopSchedule::new(1000.0, 1, 1, 0));
+    let case = Case { pace, connections: 1, in_flight: 1, duration_ms: 100, quota: None };
+    // The second answer comes after the stall, when it is too late for a third request.
+    let steering = RunSteering::new(1, 100, STALL.as_nanos() as u64 / 2);
+    let total = run_steered(server(1, u64::MAX), &case, Some(&steering));
+    assert!(total.troubles.unanswered >= 98, "{}", total.troubles.unanswered);
 }
 
 #[test]

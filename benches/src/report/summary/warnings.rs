@@ -30,6 +30,7 @@ pub enum WarningKind {
     DiskRoom,
     Errors,
     Unsteady,
+    OtherRun,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

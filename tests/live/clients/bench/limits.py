@@ -15,13 +15,14 @@ import tempfile
 import threading
 import time
 
+from harness.far_network import FarNetwork
 from harness.network import Network
 from harness.nodes import Node, Nodes, wait_for
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[4] / "benches"))
 capped_volume = importlib.import_module("capped_volume")
 
-WEAK, ROOM_BYTES = 3, 1 << 30
+WEAK, CLIENT, ROOM_BYTES = 3, 4, 1 << 30
 
 
 class Trial:
@@ -43,20 +44,23 @@ class Trial:
         words = [self.options.bench, "produce", *self.target, "--records=60", "--warmup=0s", "--json", "--no-files", *flags]
         return json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
 
-    def launch(self):
+    def launch(self, launcher=(), seconds=None, rounds=1):
         admins = ",".join(f"{node.host}:{node.admin}" for node in self.nodes.values())
-        words = [self.options.bench, "cluster", *self.target, f"--admin={admins}", f"--duration={self.options.seconds}", "--rounds=1"]
-        words += [f"--disk-bytes={ROOM_BYTES}", "--disk-percent=100", f"--out={self.out}"]
+        words = [*launcher, self.options.bench, "cluster", *self.target, f"--admin={admins}", f"--duration={seconds or self.options.seconds}"]
+        words += [f"--rounds={rounds}", f"--disk-bytes={ROOM_BYTES}", "--disk-percent=100", f"--out={self.out}"]
         bench = self.stack.enter_context(subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
         self.stack.callback(bench.kill)
         return bench
 
-    def finish(self, bench, status=0):
+    def finish(self, bench, status=0, topics=1):
         self.printed = bench.stdout.read()
         print(self.printed)
         assert bench.wait() == status
-        wait_for("only the command's own topic to go", lambda: json.loads(self.nodes[1].get("/cluster"))["topics"] == 1)
+        self.wait_for_topics(topics)
         return json.loads((self.out / "summary.json").read_text())
+
+    def wait_for_topics(self, count):
+        wait_for("only the command's own topic to go", lambda: json.loads(self.nodes[1].get("/cluster"))["topics"] == count)
 
     def expect(self, bench, kind, node):
         summary = self.finish(bench)
@@ -116,12 +120,61 @@ def stopped_node(trial):
     assert f"without node {WEAK}" in summary["warnings"][0]["text"]
 
 
+def after(step, bench):
+    assert any(step in line for line in bench.stdout)
+    return bench
+
+
+def killed_node(trial):
+    """The node dies between two steps, so the next one finds a dead leader."""
+    trial.start()
+    bench = after("top rate", trial.launch())
+    trial.nodes[WEAK].kill()
+    summary = trial.finish(bench)
+    assert summary["ladder"] and f"without node {WEAK}" in summary["warnings"][0]["text"]
+
+
+def far_client(trial):
+    """A step opens its connections at once. Other requests make at most one handshake with each node meanwhile."""
+    trial.start()
+    trial.network.shape(CLIENT, round_trip_ms=100)
+    sockets = pathlib.Path(f"/proc/{after('Loading', trial.launch(trial.network.launcher(CLIENT))).pid}/net/tcp")
+    wait_for("six sockets in SYN_SENT", lambda: sockets.read_text().count(" 02 ") >= 6, rest_s_max=0.02)
+
+
+def out_of_time(trial):
+    trial.start()
+    assert {rate["rounds"] for rate in trial.finish(trial.launch(seconds=0.1, rounds=2))["ladder"]} == {1}
+
+
 def interrupted(trial):
     trial.start()
-    bench = trial.launch()
-    assert any("top rate" in line for line in bench.stdout)
+    bench = after("top rate", trial.launch())
     bench.send_signal(signal.SIGINT)
     assert trial.finish(bench, status=1)["failure"] == "interrupted"
+    assert "not counting an unfinished step" in trial.printed
+
+
+def interrupted_twice(trial):
+    """The topic stays, and the next run tells of it. Two signals of one kind could merge."""
+    trial.start()
+    bench = after("warm-up", trial.launch())
+    for number in (signal.SIGSTOP, signal.SIGINT, signal.SIGTERM, signal.SIGCONT):
+        bench.send_signal(number)
+    assert "may be left" in bench.stdout.read()
+    assert "other-run" in [warning["kind"] for warning in trial.finish(trial.launch(seconds=1), topics=2)["warnings"]]
+
+
+def lost_terminal(trial):
+    trial.start()
+    for lose in (lambda bench: bench.send_signal(signal.SIGHUP), lambda bench: bench.stdout.close()):
+        bench = after("warm-up", trial.launch(["env", "--default-signal=HUP"]))
+        lose(bench)
+        assert bench.wait() in (1, 2)
+        trial.wait_for_topics(1)
+    bench = after("warm-up", trial.launch(["nohup"], seconds=1))
+    bench.send_signal(signal.SIGHUP)
+    trial.finish(bench)
 
 
 def idle_partitions(trial):
@@ -140,7 +193,9 @@ def missing_replica(trial):
     assert (summary["topic"]["replicas"], summary["topic"]["in_sync_min"], summary["troubles"]["degraded_nodes"]) == (3, 2, 1)
 
 
-CASES = {case.__name__: case for case in (narrow_link, capped_disk, starved_node, starved_client, stopped_node, interrupted, idle_partitions, missing_replica)}
+WEAKNESSES = (narrow_link, capped_disk, starved_node, starved_client, stopped_node, killed_node, far_client)
+ENDS = (out_of_time, interrupted, interrupted_twice, lost_terminal)
+CASES = {case.__name__: case for case in (*WEAKNESSES, *ENDS, idle_partitions, missing_replica)}
 
 
 def main():
@@ -155,15 +210,15 @@ def main():
     options.bench = options.bench or options.binary.with_name("highwater-bench")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        network = Network(3)
+        Network(0)
     except (SystemExit, OSError) as why:
         print(f"left out: weak hosts need network namespaces, and root to make them ({why})")
         return
-    with contextlib.closing(network):
-        for name in options.cases or CASES:
-            with contextlib.ExitStack() as stack:
-                CASES[name](Trial(name, options, network, stack))
-            print(f"ok      {name}", flush=True)
+    for name in options.cases or CASES:
+        network = FarNetwork(CLIENT) if CASES[name] is far_client else Network(3)
+        with contextlib.closing(network), contextlib.ExitStack() as stack:
+            CASES[name](Trial(name, options, network, stack))
+        print(f"ok      {name}", flush=True)
 
 
 if __name__ == "__main__":
