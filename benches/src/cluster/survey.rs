@@ -96,7 +96,16 @@ struct AdminAnswers {
 }
 
 impl AdminAnswers {
+    /// If clients need TLS, so does the admin port, unless it is open or on loopback.
     fn of(address: &str, access: &AccessArgs, cluster_id: &str) -> Result<AdminAnswers> {
+        let at = |address: &str| AdminAnswers::at(address, access, cluster_id);
+        if address.contains("://") || access.tls_config()?.is_none() {
+            return at(address);
+        }
+        at(&format!("https://{address}")).or_else(|error| at(address).or(Err(error)))
+    }
+
+    fn at(address: &str, access: &AccessArgs, cluster_id: &str) -> Result<AdminAnswers> {
         let timeout_s = TIMEOUT.as_secs() as u32;
         let admin = AdminArgs { admin: address.to_owned(), json: false, timeout_s, access: access.clone() };
         let status: Value = admin.get("/cluster")?;

@@ -285,6 +285,14 @@ pub struct LeaderDirectory {
 
 impl LeaderDirectory {
     pub fn connect(&self) -> Result<SetupClient> {
+        // A silent broker at the head of the list would cost every call its whole timeout.
+        if self.brokers.len() > 1
+            && let Ok(client) = SetupClient::connect(&self.brokers, &self.client_id, LOOKUP_TIMEOUT)
+        {
+            client.stream.tcp.set_read_timeout(Some(CALL_TIMEOUT))?;
+            client.stream.tcp.set_write_timeout(Some(CALL_TIMEOUT))?;
+            return Ok(client);
+        }
         SetupClient::connect(&self.brokers, &self.client_id, CALL_TIMEOUT)
     }
 

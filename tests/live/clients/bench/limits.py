@@ -9,6 +9,7 @@ import importlib
 import json
 import pathlib
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -134,6 +135,38 @@ def killed_node(trial):
     assert summary["ladder"] and f"without node {WEAK}" in summary["warnings"][0]["text"]
 
 
+def silent_broker(trial):
+    """The first bootstrap address accepts connections, and never answers. A call's timeout is 30 s."""
+    trial.start()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        trial.target[1] = f"127.0.0.1:{silent.getsockname()[1]},{trial.target[1]}"
+        began = time.monotonic()
+        trial.produce("--topic=kept")
+        assert time.monotonic() - began < 30
+
+
+def admin_with_login(trial):
+    home = trial.home
+    names = "-subj /CN=node -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    subprocess.run(f"openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert {names}".split(), cwd=home, check=True)
+    (home / "user").write_text("ann:right")
+    (home / "password").write_text("right")
+    (home / "node.yaml").write_text("""
+admin: {addr: "0.0.0.0:9094"}
+cores: {shard_count: 1, pin: false}
+kafka: {listeners: {IN: {addr: "127.0.0.1:9092", protocol: SASL_SSL}}}
+security: {first_user_file: user, superusers: ["User:ann"], tls: {cert_file: cert, key_file: key}}
+""")
+    trial.stack.callback(trial.stack.enter_context(subprocess.Popen([trial.options.binary, "serve", "--config=node.yaml"], cwd=home)).kill)
+
+    def bench(words):
+        access = ["--tls-ca=cert", "--user=ann", "--password-file=password"]
+        return subprocess.run([trial.options.bench.absolute(), *words.split(), *access], cwd=home, stdout=subprocess.PIPE, check=False)
+
+    wait_for("a login", lambda: bench("connect -c 1").returncode == 0)
+    assert json.loads(bench("cluster --duration=1s --rounds=1 --disk-percent=100 --json").stdout)["nodes"][0]["shards"] == 1
+
+
 def far_client(trial):
     """A step opens its connections at once. Other requests make at most one handshake with each node meanwhile."""
     trial.start()
@@ -193,9 +226,9 @@ def missing_replica(trial):
     assert (summary["topic"]["replicas"], summary["topic"]["in_sync_min"], summary["troubles"]["degraded_nodes"]) == (3, 2, 1)
 
 
-WEAKNESSES = (narrow_link, capped_disk, starved_node, starved_client, stopped_node, killed_node, far_client)
+WEAKNESSES = (narrow_link, capped_disk, starved_node, starved_client, stopped_node, killed_node, silent_broker, far_client)
 ENDS = (out_of_time, interrupted, interrupted_twice, lost_terminal)
-CASES = {case.__name__: case for case in (*WEAKNESSES, *ENDS, idle_partitions, missing_replica)}
+CASES = {case.__name__: case for case in (*WEAKNESSES, *ENDS, admin_with_login, idle_partitions, missing_replica)}
 
 
 def main():
