@@ -1,7 +1,7 @@
 #!/usr/bin/env -S python3 -B
 """Measures Highwater beside Apache Kafka or beside another build of Highwater, in alternating runs on this machine.
 
-    benches/beside.py kafka --omb CHECKOUT  the figures of README.md and docs/; needs Maven and Java 17
+    benches/beside.py kafka --omb CHECKOUT  the figures of docs/benchmarks.md; needs Maven and Java 17
     benches/beside.py alone                 the same sections without Kafka
     benches/beside.py aeron                 a replicated service beside Aeron Cluster; needs Maven and Java 17
     benches/beside.py nats                  three replicas beside NATS JetStream; needs Go
@@ -95,7 +95,7 @@ def parse() -> argparse.Namespace:
     add("--brokers", nargs="+", choices=run.ALL, help="measure only these")
     add("--results", type=Path, help="where runs are saved (default: target/figures.json, and figures-trial.json for runs under 30s)")
     add("--add", action="store_true", help="add rounds to the saved ones instead of replacing those of the chosen sections")
-    add("--write", action="store_true", help="write all saved figures into README.md and docs/, if each has three rounds of 30s; else into target/smoke")
+    add("--write", action="store_true", help="write all saved figures into docs/benchmarks.md, if each has three rounds of 30s; else into target/smoke")
     add("--commit", help="the commit that the binaries were built from (default: HEAD)")
     options = parser.parse_args()
     has_sections = options.other in WITH_SECTIONS
@@ -205,8 +205,8 @@ def publish(setting: Setting, options: argparse.Namespace) -> bool:
     is_short = setting.is_trial or min([setting.seconds, *soaks]) < PUBLISHED_SECONDS_MIN
     file = options.results or TARGET / ("figures-trial.json" if is_short else "figures.json")
     results = restore(setting, options, file)
-    for name in (text.README, text.PAGE) if options.write else ():
-        text.around(ROOT / name)
+    if options.write:
+        text.around(ROOT / text.PAGE)
     try:
         is_complete = not setting.rounds or run.compare(setting, plan, results, file)
     finally:

@@ -1,1 +1,1 @@
-"""The comparison with Kafka that README.md and docs/benchmarks.md show."""
+"""The comparison with Kafka that docs/benchmarks.md shows."""

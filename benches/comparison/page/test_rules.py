@@ -36,15 +36,6 @@ class Rules(unittest.TestCase):
         cells = row(results([FAST], [SLOW]))
         self.assertEqual([cells[name] for name in ("ratio", "rounds")], ["**4**<br>**3**", "1"])
 
-    def test_readme_leads_with_the_default_durability_and_has_the_embedded_rate(self) -> None:
-        measured = results([FAST], [SLOW], "20000")
-        loads = [("replicas-one-in-flight", "replicated"), ("replicas-one-in-flight", "fsync"), ("embedded", "rate"), ("one-in-flight", "fsync")]
-        measured.runs += [Run(section, load, OURS, FAST) for section, load in loads]
-        labels = [line.split(" | ")[0][2:] for line in text.headlines(measured).splitlines() if line.startswith("| **")]
-        flushed = ["**three replicas**: one in flight, flushed", "**one node**: one in flight, flushed"]
-        others = ["**three replicas**: one in flight", "**embedded**: one thread, records of 100 B", "**one node**: OpenMessaging, 20,000/s"]
-        self.assertEqual(labels, flushed + others)
-
     def test_only_three_rounds_of_full_length_reach_the_pages(self) -> None:
         enough = results([FAST] * 3, [SLOW] * 3, "highest")
         enough.runs.append(Run("omb-ladder", "50000", OURS, FAST))
@@ -59,11 +50,10 @@ class Rules(unittest.TestCase):
             with self.subTest(objection), tempfile.TemporaryDirectory() as folder, contextlib.redirect_stderr(io.StringIO()) as said:
                 root, trial = Path(folder), Path(folder, "smoke")
                 (root / "docs").mkdir()
-                for name in (text.README, text.PAGE):
-                    (root / name).write_text(text.BEGIN + text.END)
+                (root / text.PAGE).write_text(text.BEGIN + text.END)
                 self.assertEqual(text.publish(root, trial, measured), not objection)
                 self.assertIn(objection, said.getvalue())
-                written = [home for home in (root, trial) if home.exists() and "Commit abc" in (home / text.README).read_text()]
+                written = [home for home in (root, trial) if home.exists() and "Commit abc" in (home / text.PAGE).read_text()]
                 self.assertEqual(written, [trial if objection else root])
 
     def test_added_rounds_join_the_saved_ones_and_the_brokers_still_take_turns(self) -> None:
@@ -130,11 +120,8 @@ class Rules(unittest.TestCase):
         self.assertIn("JIT not settled: 20 %", text.page(results([FAST], [SLOW | {"compiler": 0.2}])))
         self.assertNotIn("JIT not settled", text.page(results([FAST], [SLOW | {"compiler": 0.01}])))
 
-    def test_readme_shows_every_loss(self) -> None:
-        self.assertNotIn("OpenMessaging, 50,000/s", text.headlines(results([FAST], [SLOW])))
-        for ours in ([FAST | {"e2e p99": 1}], [FAST | MISSES[0]], []):
-            self.assertIn("OpenMessaging, 50,000/s", text.headlines(results(ours, [SLOW])))
-        self.assertIn("failed on Highwater", text.headlines(results([{}], [], FAILED)))
+    def test_a_failed_run_is_shown(self) -> None:
+        self.assertIn("failed on Highwater", text.page(results([{}], [], FAILED)))
 
     def test_the_plot_has_no_point_for_a_missed_rate(self) -> None:
         picture = ElementTree.fromstring(plot.draw(results([FAST | {"e2e p99": 0}], [SLOW | MISSES[0]]), text.NAMES))

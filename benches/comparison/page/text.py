@@ -1,4 +1,4 @@
-"""Turns the results into the tables of docs/benchmarks.md and README.md."""
+"""Turns the results into the tables of docs/benchmarks.md."""
 
 import sys
 from collections.abc import Iterable, Sequence
@@ -26,12 +26,11 @@ from .results import (
 from .sections import IDLE_RATE
 
 BEGIN, END = "<!-- figures -->", "<!-- /figures -->"
-README, PAGE, PLOT = "README.md", "docs/benchmarks.md", "docs/benchmarks.svg"
+PAGE, PLOT = "docs/benchmarks.md", "docs/benchmarks.svg"
 NAMES = {OURS: "Highwater", KAFKA: f"Kafka {KAFKA_VERSION.removesuffix('.0')}", BASELINE: "the baseline", MACHINE: "the bare machine"}
-# `docs` is the way from the page to the manual's folder.
 LEGEND = """\
 The ratio says how many times better Highwater is, so below 1 it loses. A *floor* is the least that such work takes in a bare program. *Flushed* is Highwater's default, `fsync`.
-The other producers have their records acknowledged from memory, which [promises less than Kafka's default]({docs}durability.md#what-an-acknowledgement-means)."""
+The other producers have their records acknowledged from memory, which [promises less than Kafka's default](durability.md#what-an-acknowledgement-means)."""
 # The figures that show the conditions of a run, and their headings.
 DETAILS = {
     "seconds": "length", "p50": "p50", "longest": "longest", "e2e p99": "e2e p99", "stalls": "stalls over 10 ms", "lag": "send lag, p99",
@@ -47,7 +46,6 @@ class Row:
     load: str
     figures: tuple[str, ...]
     floor: tuple[str, str] = ("", "")  # The section and the load that measure the same without a broker.
-    is_headline: bool = False  # README shows these rows, and every row that Highwater loses.
 
     def samples(self, results: Results, broker: str) -> list[Sample]:
         return results.samples(self.section, self.load, broker)
@@ -55,17 +53,13 @@ class Row:
     def ratios(self, results: Results, other: str) -> list[float | None]:
         return [ratio(self.samples(results, OURS), self.samples(results, other), figure) for figure in self.figures]
 
-    def is_lost(self, results: Results) -> bool:
-        holds = {name: bool(found := self.samples(results, name)) and all(map(is_held, found)) for name in (OURS, KAFKA)}
-        return holds[KAFKA] and not holds[OURS] or any(lead and lead < 1 for lead in self.ratios(results, KAFKA))
-
 
 def omb_rows(results: Results) -> list[Row]:
     both = ("p99", "e2e p99")
     return [
-        *(Row(f"{rate:,}/s", "omb-ladder", str(rate), both, is_headline=rate == 20_000) for rate in results.ladder()),
+        *(Row(f"{rate:,}/s", "omb-ladder", str(rate), both) for rate in results.ladder()),
         Row("the highest step held", "omb-ladder", "highest", ("rate",)),
-        Row("without a limit", "omb-ladder", "unlimited", RATES, is_headline=True),
+        Row("without a limit", "omb-ladder", "unlimited", RATES),
         Row("20,000/s, flushed", "omb-flushed", "", both),
         Row("20,000/s, keyed into 100 partitions", "omb-keyed", "", both),
     ]
@@ -74,12 +68,12 @@ def omb_rows(results: Results) -> list[Row]:
 def replica_rows() -> list[Row]:
     both = ("p50", "p99")
     return [
-        Row("one in flight", "replicas-one-in-flight", "replicated", both, ("floors", "replicated"), is_headline=True),
-        Row("one in flight, flushed", "replicas-one-in-flight", "fsync", both, ("floors", "fsync"), is_headline=True),
+        Row("one in flight", "replicas-one-in-flight", "replicated", both, ("floors", "replicated")),
+        Row("one in flight, flushed", "replicas-one-in-flight", "fsync", both, ("floors", "fsync")),
         Row(f"{IDLE_RATE:,}/s in batches of 100 KB", "replicas", "held", both),
-        Row("bulk into one partition", "replicas", "one", ("rate", "p99"), is_headline=True),
-        Row("bulk into 48 partitions", "replicas", "many", ("rate", "p99"), is_headline=True),
-        Row("the leader of 1,000 partitions is killed", "failover", "", ("longest",), is_headline=True),
+        Row("bulk into one partition", "replicas", "one", ("rate", "p99")),
+        Row("bulk into 48 partitions", "replicas", "many", ("rate", "p99")),
+        Row("the leader of 1,000 partitions is killed", "failover", "", ("longest",)),
     ]
 
 
@@ -87,12 +81,12 @@ def bench_rows(results: Results) -> list[Row]:
     tails = ("p99", "p99.9")
     return [
         Row("one in flight", "one-in-flight", "replicated", ("p50", "p99"), ("floors", "tcp")),
-        Row("one in flight, flushed", "one-in-flight", "fsync", ("p50", "p99"), ("floors", "flushed"), is_headline=True),
+        Row("one in flight, flushed", "one-in-flight", "fsync", ("p50", "p99"), ("floors", "flushed")),
         Row(f"bulk at {results.origin.bulk_rate:,}/s", "bulk", "held", ("p99",)),
         Row("bulk without a limit, 8 connections", "bulk", "unlimited", ("rate",), ("floors", "bulk")),
         Row("bulk without a limit, 1 connection", "bulk", "neighbour", ("rate",), ("floors", "bulk")),
         Row("a quiet client beside bulk without a limit", "bulk", "quiet", tails),
-        Row("a quiet client beside bulk, compaction and deletions", "soak", "replicated", tails, is_headline=True),
+        Row("a quiet client beside bulk, compaction and deletions", "soak", "replicated", tails),
         Row("a quiet client beside bulk, compaction and deletions, flushed", "soak", "fsync", tails, ("soak-floor", "")),
         Row("history in batches of 1 MB, from the disk", "history-large", "cold", ("rate",)),
         Row("history in batches of 1 MB, again", "history-large", "again", ("rate",)),
@@ -102,10 +96,10 @@ def bench_rows(results: Results) -> list[Row]:
 
 
 EMBEDDED_ROWS = [
-    Row("one in flight, flushed", "embedded", "fsync", ("p50", "p99"), is_headline=True),
-    Row("one thread, records of 100 B, flushed", "embedded", "rate fsync", ("rate",), is_headline=True),
-    Row("one in flight", "embedded", "", ("p50", "p99"), is_headline=True),
-    Row("one thread, records of 100 B", "embedded", "rate", ("rate",), is_headline=True),
+    Row("one in flight, flushed", "embedded", "fsync", ("p50", "p99")),
+    Row("one thread, records of 100 B, flushed", "embedded", "rate fsync", ("rate",)),
+    Row("one in flight", "embedded", "", ("p50", "p99")),
+    Row("one thread, records of 100 B", "embedded", "rate", ("rate",)),
 ]
 # Each with the load of its section that it is compared with.
 OWN_ROWS = [
@@ -145,7 +139,7 @@ def progress(sample: Sample) -> str:
     return ", ".join(figures if is_held(sample) else ["RATE NOT HELD", *figures])
 
 
-def cell(samples: Sequence[Sample], figures: Sequence[str], has_range: bool = True) -> str:
+def cell(samples: Sequence[Sample], figures: Sequence[str]) -> str:
     """Returns each figure's median and range. The latency of a rate that was not held only tells the run's length."""
     if missed := [sample for sample in samples if not is_held(sample)]:
         if any(values(missed, "errors")):
@@ -159,7 +153,7 @@ def cell(samples: Sequence[Sample], figures: Sequence[str], has_range: bool = Tr
     for figure in figures:
         if found := values(samples, figure):
             name = "at least" if any(values(samples, "at least")) else "" if figure == "rate" else figure
-            spread = f"({amount(figure, min(found))} to {amount(figure, max(found))})" if has_range and len(found) > 1 else ""
+            spread = f"({amount(figure, min(found))} to {amount(figure, max(found))})" if len(found) > 1 else ""
             lines.append(f"{name} {amount(figure, median(samples, figure))} {spread}".strip())
     if (compiler := max(values(samples, "compiler"), default=0)) >= COMPILER_CORES_MAX:
         lines.append(f"*JIT not settled: {amount('compiler', compiler)} of a core*")
@@ -178,8 +172,7 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "\n".join(line(*(row[at] for at in used)) for row in (head, ["---"] * len(head), *rows)) if rows else ""
 
 
-def compared(results: Results, rows: Sequence[Row], other: str, is_short: bool = False) -> str:
-    """A short table has no ranges, and names the rounds only if its rows differ in them."""
+def compared(results: Results, rows: Sequence[Row], other: str) -> str:
     lines = []
     for row in rows:
         both = [row.samples(results, broker) for broker in (OURS, other)]
@@ -187,13 +180,13 @@ def compared(results: Results, rows: Sequence[Row], other: str, is_short: bool =
             leads = row.ratios(results, other)
             lines.append([
                 row.label,
-                *(cell(samples, row.figures, not is_short) for samples in both),
+                *(cell(samples, row.figures) for samples in both),
                 "<br>".join(f"**{number(lead)}**" if lead else "" for lead in leads) if any(leads) else "",
-                cell(results.samples(*row.floor, MACHINE), row.figures, not is_short),
+                cell(results.samples(*row.floor, MACHINE), row.figures),
                 sides(len(samples) for samples in both if samples),
             ])
     head = ["load", NAMES[OURS], NAMES[other], "ratio", "floor", "rounds"]
-    return table(head[:-1] if is_short and len({cells[-1] for cells in lines}) == 1 else head, lines)
+    return table(head, lines)
 
 
 def costs(results: Results) -> str:
@@ -277,7 +270,7 @@ def page(results: Results) -> str:
         "One node: other loads": tables(bench_rows(results)),
     }
     intro = f"Commit {origin.commit} on {origin.processor}, {origin.machine}.\n{sampling(results)}"
-    return paragraphs(intro, LEGEND.format(docs=""), chapters(bodies), failures(results))
+    return paragraphs(intro, LEGEND, chapters(bodies), failures(results))
 
 
 def report(results: Results) -> str:
@@ -288,23 +281,6 @@ def report(results: Results) -> str:
         "Where the time goes": Path(__file__).with_name("profiles.md").read_text().strip(),
     }
     return paragraphs(page(results), chapters(bodies))
-
-
-def headlines(results: Results) -> str:
-    single = [replace(row, label=f"OpenMessaging, {row.label}") for row in omb_rows(results)] + bench_rows(results)
-    rows = [
-        *(replace(row, label=f"**three replicas**: {row.label}") for row in replica_rows()),
-        *(replace(row, label=f"**embedded**: {row.label}") for row in EMBEDDED_ROWS),
-        *(replace(row, label=f"**one node**: {row.label}", floor=("", "")) for row in single),
-    ]
-    # The default durability comes first, since most users get that.
-    shown = sorted((row for row in rows if row.is_headline or row.is_lost(results)), key=lambda row: not row.label.endswith("flushed"))
-    return paragraphs(
-        f"Commit {results.origin.commit} on {results.origin.processor}, which the clients and all nodes share.\n{sampling(results)}",
-        compared(results, shown, KAFKA, is_short=True),
-        failures(results),
-        LEGEND.format(docs="docs/"),
-    )
 
 
 def around(path: Path) -> tuple[str, str]:
@@ -323,9 +299,8 @@ def publish(root: Path, trial_root: Path, results: Results) -> bool:
     out = trial_root if objections else root
     (out / PAGE).parent.mkdir(parents=True, exist_ok=True)
     results = Results(results.origin, [run for run in results.runs if run.broker != BASELINE])
-    for name, figures in ((PAGE, page(results)), (README, headlines(results))):
-        before, after = around(root / name)
-        (out / name).write_text(f"{before}\n\n{figures}\n\n{after}")
+    before, after = around(root / PAGE)
+    (out / PAGE).write_text(f"{before}\n\n{page(results)}\n\n{after}")
     if results.ladder():
         (out / PLOT).write_text(plot.draw(results, NAMES))
     return not objections
