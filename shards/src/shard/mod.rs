@@ -145,6 +145,12 @@ pub trait Machine {
         Instant::ZERO
     }
 
+    /// Returns whether the journal's next file is needed sooner than its zeros.
+    #[doc(hidden)]
+    fn awaits_journal_file(&self) -> bool {
+        false
+    }
+
     /// Tells the state machine whether a flush takes long even on the idle disk.
     #[doc(hidden)]
     fn set_slow_flushes(&mut self, _are_slow: bool) {}
@@ -790,6 +796,10 @@ impl<F: Front> Machine for Shard<F> {
 
     fn hurried_until(&self) -> Instant {
         self.replicas.pacing.urgent_until()
+    }
+
+    fn awaits_journal_file(&self) -> bool {
+        self.replicas.storage.awaits_journal_file()
     }
 
     fn set_slow_flushes(&mut self, are_slow: bool) {

@@ -120,6 +120,13 @@ impl Storage {
         self.core.space.level() >= SpaceLevel::BelowFloor
     }
 
+    /// Whether an append, a stop or the freeing of space may be waiting for the journal's next file.
+    pub(crate) fn awaits_journal_file(&self) -> bool {
+        (self.core.is_stopping() && self.removals.has_departures())
+            || self.core.space.is_tight()
+            || self.core.journal.as_ref().is_some_and(|journal| journal.waits_for_file())
+    }
+
     /// Flushes what has been appended without waiting for the flush interval.
     pub(crate) fn flush_soon(&mut self) {
         self.core.flush_soon()

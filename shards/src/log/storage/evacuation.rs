@@ -22,7 +22,7 @@ use crate::log::{Slot, adopted};
 use crate::time::Instant;
 
 /// The live bytes that justify one dead byte.
-const LIVE_PER_DEAD: u64 = 4;
+pub(super) const LIVE_PER_DEAD: u64 = 4;
 const SURVEY_EVERY: Duration = Duration::from_secs(10);
 const TIGHT_SURVEY_EVERY: Duration = Duration::from_secs(1);
 /// The next survey comes this much later for each file whose names it has to count again.

@@ -27,12 +27,13 @@ pub(super) struct ChorePieces {
     recent_bytes: u64,
     /// The sparse appends' bytes since the last copy began.
     earned_bytes: u64,
+    pub appended_bytes: u64,
 }
 
 impl ChorePieces {
     pub fn new(move_bytes: u64) -> Self {
         let piece_bytes = PIECE_BYTES.min(move_bytes / 2);
-        Self { piece_bytes, turn: None, turn_bytes: 0, recent_bytes: 0, earned_bytes: 0 }
+        Self { piece_bytes, turn: None, turn_bytes: 0, recent_bytes: 0, earned_bytes: 0, appended_bytes: 0 }
     }
 
     /// Returns whether sparse appends have earned a further copy.
@@ -43,6 +44,7 @@ impl ChorePieces {
             self.recent_bytes += std::mem::take(&mut self.turn_bytes);
         }
         self.turn_bytes += len;
+        self.appended_bytes += len;
         if self.bytes(now).is_none() {
             return false;
         }

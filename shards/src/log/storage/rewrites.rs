@@ -12,6 +12,7 @@ use super::agenda::Agenda;
 use super::core::StorageCore;
 use super::damage::Damages;
 use super::disk_queue::StorageOp;
+use super::evacuation::LIVE_PER_DEAD;
 use super::log::PartitionLog;
 use super::scrub::{Scrubber, time_for};
 use super::task::LogTask;
@@ -28,12 +29,14 @@ use crate::log::{Note, Slot};
 use crate::marks::{self, RareBranch};
 use crate::time::Instant;
 
-/// The rate of an evacuation that gives way to appends. A repair does not, since records lack a copy meanwhile.
+/// The lowest rate of an evacuation that gives way to appends. A repair does not, since records lack a copy meanwhile.
 const YIELDING_BYTES_PER_SECOND: u64 = 8 * 1024 * 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Rewriter {
     running: Option<Box<RunningRewrite>>,
+    /// What the shard had appended at the last step.
+    appended_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -266,12 +269,15 @@ impl Rewriter {
         let Some(rewriting) = self.running.as_mut().filter(may_go_on) else { return };
         let slot = rewriting.slot;
         rewriting.job.piece_bytes = core.piece_bytes().filter(|_| rewriting.is_evacuation);
-        let rate =
-            if rewriting.job.piece_bytes.is_some() { YIELDING_BYTES_PER_SECOND } else { core.repair_rate() };
         match rewriting.job.next(&StoredEpochs(replicas.epochs(slot))) {
             RewriteStep::Disk(todo) => {
-                (rewriting.waits, rewriting.paused_until) =
-                    (RewriteWait::ForDisk, now + time_for(todo.bytes() / 2, rate));
+                let (bytes, appended) = (todo.bytes() / 2, core.pieces.appended_bytes);
+                // Each appended byte may die, so the copies that it would then call for do not wait.
+                let owed = (appended - std::mem::replace(&mut self.appended_bytes, appended)) * LIVE_PER_DEAD;
+                let yielding = rewriting.job.piece_bytes.map_or(0, |_| bytes.saturating_sub(owed));
+                let pause =
+                    time_for(bytes, core.repair_rate()).max(time_for(yielding, YIELDING_BYTES_PER_SECOND));
+                (rewriting.waits, rewriting.paused_until) = (RewriteWait::ForDisk, now + pause);
                 core.issue(StorageOp::Rewrite, |op| todo.into_op(op));
             }
             RewriteStep::Wants(_) if rewriting.is_evacuation => {

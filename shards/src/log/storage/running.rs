@@ -495,7 +495,9 @@ impl Storage {
             return false;
         }
         let arrived_ms = self.core.wall_ms_at(batch.arrived);
-        let may_give_way = !self.core.logs.is_leaving(slot) && self.backlog.may_give_way(&self.core);
+        let may_give_way = !self.core.logs.is_leaving(slot)
+            && !self.agenda.checkpoint.is_needed()
+            && self.backlog.may_give_way(&self.core);
         let bytes_max = self.core.piece_bytes().filter(|_| may_give_way).unwrap_or(PUT_BYTES_MAX);
         self.core.pieces.on_copy_begun();
         mover::begin_move(

@@ -248,6 +248,7 @@ impl<M: Machine> ShardDriver<M> {
             }
         }
         self.files.touch_wanted_block(&mut self.ring);
+        self.files.hurry_zeros(|| self.machine.awaits_journal_file());
         self.files.dispatch(&mut self.ring);
         self.listeners.arm(&mut self.ring, now);
         self.mail_router.flush(&mut self.ring);
@@ -396,7 +397,6 @@ impl<M: Machine> ShardDriver<M> {
             self.machine.handle(now, input);
         });
         if stop {
-            self.files.give_up_zeros();
             self.listeners.stop(&mut self.ring);
         }
     }

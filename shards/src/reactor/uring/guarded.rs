@@ -119,6 +119,10 @@ impl<M: Machine> Machine for GuardedMachine<M> {
         self.with_ref(M::hurried_until).unwrap_or_default()
     }
 
+    fn awaits_journal_file(&self) -> bool {
+        self.with_ref(M::awaits_journal_file).unwrap_or(false)
+    }
+
     fn set_slow_flushes(&mut self, are_slow: bool) {
         self.with_mut(|machine| machine.set_slow_flushes(are_slow));
     }

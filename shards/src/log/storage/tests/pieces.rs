@@ -62,3 +62,15 @@ fn copies_are_large_beside_dense_appends_and_when_they_are_behind() {
         assert!(puts.iter().any(|bytes| *bytes > 3 * PIECE_BYTES), "{puts:?}");
     }
 }
+
+#[test]
+fn the_driver_hears_of_an_append_that_waits_for_a_file() {
+    let mut rig = rig(512 << 10);
+    assert!(!rig.storage.awaits_journal_file());
+    while rig.storage.stats().unmoved_bytes < 2 * rig.config.journal.file_bytes {
+        rig.append(0, 7000, Urgency::Sync).unwrap();
+    }
+    assert!(rig.storage.awaits_journal_file());
+    rig.settle();
+    assert!(!rig.storage.awaits_journal_file());
+}

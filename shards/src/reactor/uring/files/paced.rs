@@ -11,7 +11,7 @@ use super::partitions::WRITE_BACK_BYTES;
 use super::schedule::{IoClass, IoDemand, IoDirection, IoGrant, SMALL_BYTES};
 use super::zeros::WRITES_PER_PIECE;
 use super::{FileOp, ShardFiles, TRANSFER_MAX};
-use crate::log::disk::{DiskError, DiskPurpose, FileName};
+use crate::log::disk::{DiskError, DiskPurpose, FileName, SECTOR};
 use crate::time::{Instant, earliest};
 
 /// The window grows only while it is used, so the shard's pacing of bulk has to follow it closely.
@@ -77,9 +77,9 @@ impl ShardFiles {
         earliest([self.scheduler.due(self.now), self.descriptors.retry_at, zeros])
     }
 
-    /// Completes the next journal file without its zeros, since a stop may wait for it.
-    pub fn give_up_zeros(&mut self) {
-        self.zeros.give_up();
+    /// Leaves out the remaining zeros of the next journal file if that `is_awaited`.
+    pub fn hurry_zeros(&mut self, is_awaited: impl FnOnce() -> bool) {
+        self.zeros.is_awaited = self.zeros.is_zeroing() && is_awaited();
     }
 
     /// Notes a write to the page cache, and passes it on to the disk once enough has gathered.
@@ -109,9 +109,10 @@ impl ShardFiles {
                 self.paused_zeros = Some(slot);
                 return;
             };
-            prepare.piece_bytes = bytes;
+            let is_last = prepare.is_allocated && self.zeros.are_in_the_way(progress);
+            prepare.piece_bytes = if is_last { SECTOR } else { bytes };
             // The journal's next flush empties the disk's cache of so little.
-            if bytes <= SMALL_BYTES {
+            if prepare.piece_bytes <= SMALL_BYTES {
                 return self.push(ring, slot);
             }
         }

@@ -45,7 +45,7 @@ pub(super) struct PrepareJob {
     /// The buffer of zeros, or `None` if the file's blocks are to be allocated but not zero-filled.
     zeros: Option<Rc<AlignedBuf>>,
     step: PrepareStep,
-    is_allocated: bool,
+    pub is_allocated: bool,
     /// Whether the remaining zeros may be left out.
     pub is_needed_soon: bool,
     /// The most zeros that the next step writes.

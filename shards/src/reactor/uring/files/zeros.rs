@@ -2,7 +2,7 @@
 //! file's blocks are written.
 //!
 //! While small durable writes go to the journal, the zeros come in pieces, a little faster than the file before fills.
-//! A piece begins when such a write has just ended. In a pause, the zeros go on at full speed.
+//! In a pause, the zeros go on at full speed.
 //!
 //! This module does no I/O and reads no clock.
 
@@ -49,6 +49,8 @@ pub(super) struct ZeroPacer {
     pub pauses_at: Instant,
     writes_since_piece: u64,
     pub are_flushes_slow: bool,
+    /// Whether the shard needs the file at once.
+    pub is_awaited: bool,
 }
 
 impl ZeroPacer {
@@ -77,9 +79,8 @@ impl ZeroPacer {
         self.writes_since_piece += 1;
     }
 
-    /// Leaves out the remaining zeros of the present file.
-    pub fn give_up(&mut self) {
-        self.bulk_bytes += BULK_BYTES_MAX;
+    pub fn is_zeroing(&self) -> bool {
+        self.buffer.strong_count() > 0
     }
 
     /// Returns how much the journal has written to the file before.
@@ -89,7 +90,7 @@ impl ZeroPacer {
 
     /// Whether appends might have to wait for the remaining zeros.
     pub fn are_in_the_way(&self, of: ZeroProgress) -> bool {
-        self.bulk_bytes >= BULK_BYTES_MAX || self.filled(of) > of.size / 8 * 7
+        self.is_awaited || self.bulk_bytes >= BULK_BYTES_MAX || self.filled(of) > of.size / 8 * 7
     }
 
     /// Returns how many zeros to write now. After `None`, ask again when a write ends, and at `pauses_at`.
@@ -144,6 +145,7 @@ mod tests {
         pacer.on_write(Instant::ZERO, (FileNo(1), 0), SECTOR, true);
         assert_eq!(pacer.poll_piece(Instant::ZERO, of), None);
         assert_eq!(pacer.poll_piece(pacer.pauses_at, of), Some(ZERO_WRITE_BYTES));
+        assert!(ZeroPacer { is_awaited: true, ..ZeroPacer::default() }.are_in_the_way(of));
         pacer.on_write(Instant::ZERO, (FileNo(1), SIZE / 8 * 7), SECTOR, true);
         assert!(pacer.are_in_the_way(of) && pacer.poll_piece(Instant::ZERO, of).is_some());
     }
