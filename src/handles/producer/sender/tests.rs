@@ -26,6 +26,8 @@ fn records_are_accepted_in_order_while_the_lock_is_held() {
         };
         let mut deliveries = Vec::with_capacity(values.len());
         deliveries.extend((0..80).map(|number| producer.try_enqueue(record(number)).unwrap()));
+        // Calls that have met the lock were not counted, so the overflow may have no memory yet.
+        sender.with(|state| (state.tries..80).for_each(|_| sender.count_try(state)));
         let held = lock(&sender.state);
         let enqueue =
             || deliveries.extend((80..89).map(|number| producer.try_enqueue(record(number)).unwrap()));
