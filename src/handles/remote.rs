@@ -77,7 +77,7 @@ impl RemoteBuilder {
 
     /// Like [`Self::connect`], without blocking.
     pub fn connect_async(self) -> Pending<Remote> {
-        let mut placement = ThreadPlacement { client_polls: self.polls, ..ThreadPlacement::default() };
+        let mut placement = ThreadPlacement::default();
         if let Some(core) = self.core {
             if !can_pin_to(core) {
                 let why = format!("`client_core` names core {core}, on which this process cannot run");
@@ -95,7 +95,10 @@ impl RemoteBuilder {
                 "the client cannot start its thread",
             )));
         }
-        let env = start(process, self.addresses);
+        let env = start(Arc::clone(&process) as _, self.addresses);
+        if self.polls {
+            process.poll_client(env.images.clone());
+        }
         let answered = env.remote.as_ref().expect("it has no node").look_up(None);
         Pending::new(async move { answered.await.map(|()| Remote { env }) })
     }

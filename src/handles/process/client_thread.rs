@@ -23,13 +23,13 @@ pub(super) struct ClientThread {
 
 struct Shared {
     wakers: SpillQueue<Waker>,
-    /// It stays empty if the thread polls.
+    /// It stays empty while the thread polls.
     sleeper: AtomicWaker,
 }
 
 impl ClientThread {
     /// The handshakes of new connections run on `helpers`.
-    pub fn start(cores: CoreMask, helpers: CoreMask, polls: bool) -> io::Result<Self> {
+    pub fn start(cores: CoreMask, helpers: CoreMask) -> io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().thread_name("engine-dial").thread_keep_alive(Duration::from_secs(1));
         let runtime = builder.on_thread_start(move || helpers.apply()).build()?;
@@ -38,18 +38,27 @@ impl ClientThread {
         let own = Arc::clone(&shared);
         cores.spawn("engine-client", move || {
             highwater_base::handle::forbid_blocking();
-            if polls {
-                // Unlike the main future, a task yields without a write to the runtime's eventfd.
-                runtime.spawn(async move { own.poll().await });
-                // Nothing is ever sent.
-                let _ = runtime.block_on(ended);
-            } else {
-                // Unlike a task, the main future is woken without a lock.
-                runtime.block_on(select(ended, poll_fn(|cx| own.on_wake(cx))));
-            }
+            // Unlike a task, the main future is woken without a lock.
+            runtime.block_on(select(ended, poll_fn(|cx| own.on_wake(cx))));
             runtime.shutdown_background();
         })?;
         Ok(Self { handle, shared, _end: end })
+    }
+
+    /// Keeps the thread from sleeping until `has_stopped`.
+    pub fn poll_until(&self, has_stopped: impl Fn() -> bool + Send + 'static) {
+        let shared = Arc::clone(&self.shared);
+        // Unlike the main future, a task yields without a write to the runtime's eventfd.
+        self.handle.spawn(async move {
+            let mut sleeper = None;
+            while !has_stopped() {
+                sleeper = shared.sleeper.take().or(sleeper);
+                shared.call_wakers();
+                // The runtime runs the other tasks, and looks at the sockets without sleeping.
+                tokio::task::yield_now().await;
+            }
+            sleeper.into_iter().for_each(Waker::wake);
+        });
     }
 
     pub fn call(&self, waker: Waker) {
@@ -61,14 +70,6 @@ impl ClientThread {
 impl Shared {
     fn call_wakers(&self) {
         std::iter::from_fn(|| self.wakers.pop()).take(WAKER_SLOTS).for_each(Waker::wake);
-    }
-
-    async fn poll(&self) {
-        loop {
-            self.call_wakers();
-            // The runtime runs the other tasks, and looks at the sockets without sleeping.
-            tokio::task::yield_now().await;
-        }
     }
 
     fn on_wake(&self, cx: &Context<'_>) -> Poll<()> {

@@ -21,6 +21,7 @@ use highwater_shards::time::Instant;
 use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 
 use self::client_thread::ClientThread;
 use self::helper_thread::HelperThread;
@@ -31,27 +32,26 @@ use crate::client::{ConnectionSecurity, KafkaRoute, NodeClient};
 use crate::core_mask::CoreMask;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::ApiKey;
-use crate::metadata::image::Incarnation;
+use crate::metadata::image::{Image, Incarnation};
 
 /// How long each step in opening a connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// At most so many threads compress and split batches, and at most one for each of their cores.
 const BATCH_THREADS_MAX: usize = 8;
 
-/// Where the threads of the handles run, and which threads poll without end.
+/// Where the threads of the handles run, and whether the shards poll without end.
 #[derive(Clone, Copy)]
 pub struct ThreadPlacement {
     pub helpers: CoreMask,
     pub background: CoreMask,
     pub client: CoreMask,
     pub shards_poll: bool,
-    pub client_polls: bool,
 }
 
 impl Default for ThreadPlacement {
     fn default() -> Self {
         let main = CoreMask::of_main_thread();
-        Self { helpers: main, background: main, client: main, shards_poll: false, client_polls: false }
+        Self { helpers: main, background: main, client: main, shards_poll: false }
     }
 }
 
@@ -108,6 +108,21 @@ impl Process {
         self.tasks().is_some()
     }
 
+    /// Starts all threads now. One that a polling thread starts begins on that thread's core and with its priority, so under
+    /// a real-time policy it would never run.
+    pub fn start_all_threads(&self) {
+        self.start_threads();
+        (0..self.batch_threads.len()).for_each(|number| _ = self.batch_thread(number));
+    }
+
+    /// Lets the client thread poll until the sender of `images` is gone. Handles keep the thread alive beyond that stop.
+    pub fn poll_client(&self, images: watch::Receiver<Arc<Image>>) {
+        self.start_all_threads();
+        if let Some(thread) = self.tasks() {
+            thread.poll_until(move || images.has_changed().is_err());
+        }
+    }
+
     fn timers(&self) -> &HelperThread {
         self.timers.get_or_init(|| HelperThread::start("engine-alarm", self.placement.helpers, self.relay()))
     }
@@ -126,11 +141,7 @@ impl Process {
         let placement = &self.placement;
         let failed = |error: &_| highwater_base::error!(%error, "the engine cannot start a thread, so it reaches no other node");
         self.tasks
-            .get_or_init(|| {
-                ClientThread::start(placement.client, placement.helpers, placement.client_polls)
-                    .inspect_err(failed)
-                    .ok()
-            })
+            .get_or_init(|| ClientThread::start(placement.client, placement.helpers).inspect_err(failed).ok())
             .as_ref()
     }
 }
@@ -292,5 +303,36 @@ impl Wire for Socket {
 
     fn explain(&self, error: &io::Error) -> String {
         self.client.explain(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::coalescing::waker;
+
+    #[test]
+    fn polling_begins_with_all_threads_and_ends_at_the_stop() {
+        let process = Process::without_node(Default::default(), Default::default());
+        let (node, images) = watch::channel(Arc::default());
+        process.poll_client(images);
+        assert!(process.batch_threads.iter().chain([&process.timers]).all(|thread| thread.get().is_some()));
+        let call = || {
+            let (done, is_done) = mpsc::channel();
+            process.wake_on(Helper::Client, waker(move || _ = done.send(())));
+            is_done.recv().unwrap();
+        };
+        let is_polling = || process.tasks().unwrap().handle.metrics().num_alive_tasks() > 0;
+        (0..10).for_each(|_| call());
+        assert!(is_polling());
+        drop(node);
+        let deadline = clock::now() + Duration::from_secs(120);
+        while is_polling() {
+            assert!(clock::now() < deadline, "the thread still polls");
+            call();
+        }
+        call();
     }
 }

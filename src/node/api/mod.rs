@@ -255,10 +255,13 @@ impl Engine {
             background: CoreMask::of(&threads.background),
             client: CoreMask::of(&threads.client),
             shards_poll: loaded.config.cores.poll_shards,
-            client_polls: loaded.config.cores.poll_client,
         };
         let process = Process::with_node(node.gates.clone(), routes, incarnation, placement);
-        if on_cores.uses_handles() || loaded.config.cluster.mode == Mode::Cluster {
+        if loaded.config.cores.poll_client {
+            process.poll_client(node.images.clone());
+        } else if loaded.config.cores.poll_shards || loaded.config.cores.program.is_some() {
+            process.start_all_threads();
+        } else if on_cores.uses_handles() || loaded.config.cluster.mode == Mode::Cluster {
             process.start_threads();
         }
         let env = HandleEnv {
