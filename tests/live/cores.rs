@@ -3,11 +3,12 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::path::PathBuf;
+use std::process::Command;
 
 use kafka_protocol::messages::FetchRequest;
 
 use crate::cluster::highwater;
-use crate::node::{Home, http_get, wait_for};
+use crate::node::{Home, example, http_get, wait_for};
 use crate::records::{Producer, batch, read_batches};
 use crate::shards::by_shard;
 use crate::tls::pki::{Ca, connect};
@@ -182,4 +183,21 @@ fn rebalance_evens_out_the_cores_and_a_reserved_core_is_cleared_and_kept() {
         let (ok, said) = run(&home, &format!("partition move {what} --core {core}"));
         assert!(!ok && said.contains("`cores.reserved`"), "{said}");
     }
+}
+
+#[test]
+fn a_polling_thread_reads_its_orders_back() {
+    let cores = rustix::thread::sched_getaffinity(None).unwrap();
+    let Some(core) = (0..rustix::thread::CpuSet::MAX_CPU).filter(|core| cores.is_set(*core)).nth(1) else {
+        return std::io::stderr().write_all(b"SKIPPED, the example `polling` needs two cores\n").unwrap();
+    };
+    let home = Home::new("polling");
+    assert!(
+        Command::new(example("polling"))
+            .arg(core.to_string())
+            .current_dir(&home.root)
+            .status()
+            .unwrap()
+            .success()
+    );
 }

@@ -7,25 +7,11 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::node::{Home, PATIENCE, free_ports, wait_for, without_own_settings};
-
-/// Returns the path of the example's binary. Builds the binary if it is missing.
-fn example(name: &str) -> PathBuf {
-    let folder = PathBuf::from(env!("CARGO_BIN_EXE_highwater")).with_file_name("examples");
-    let binary = folder.join(name);
-    if !binary.exists() {
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(["build", "--package", "highwater", "--example", name]);
-        cargo.args(folder.parent().filter(|parent| parent.ends_with("release")).map(|_| "--release"));
-        assert!(cargo.status().unwrap().success());
-    }
-    binary
-}
+use crate::node::{Home, PATIENCE, example, free_ports, wait_for, without_own_settings};
 
 /// Kills the process when the test ends.
 struct Broker(Child);
@@ -35,23 +21,6 @@ impl Drop for Broker {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
     }
-}
-
-#[test]
-fn a_polling_thread_reads_its_orders_back() {
-    let cores = rustix::thread::sched_getaffinity(None).unwrap();
-    let Some(core) = (0..rustix::thread::CpuSet::MAX_CPU).filter(|core| cores.is_set(*core)).nth(1) else {
-        return std::io::stderr().write_all(b"SKIPPED, the example `polling` needs two cores\n").unwrap();
-    };
-    let home = Home::new("polling");
-    assert!(
-        Command::new(example("polling"))
-            .arg(core.to_string())
-            .current_dir(&home.root)
-            .status()
-            .unwrap()
-            .success()
-    );
 }
 
 #[test]

@@ -413,3 +413,16 @@ pub fn adopted_files(home: &Home) -> Vec<PathBuf> {
         .filter(|path| is_adopted(&path.file_name().unwrap().to_string_lossy()))
         .collect()
 }
+
+/// Returns the path of the example's binary. Builds the binary if it is missing.
+pub fn example(name: &str) -> PathBuf {
+    let folder = PathBuf::from(env!("CARGO_BIN_EXE_highwater")).with_file_name("examples");
+    let binary = folder.join(name);
+    if !binary.exists() {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(["build", "--package", "highwater", "--example", name]);
+        cargo.args(folder.parent().filter(|parent| parent.ends_with("release")).map(|_| "--release"));
+        assert!(cargo.status().unwrap().success());
+    }
+    binary
+}
