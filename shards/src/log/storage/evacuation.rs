@@ -183,8 +183,9 @@ impl Evacuator {
         }
     }
 
-    /// Ends the round, because a copy has found no room.
-    pub fn on_no_room(&mut self) {
+    /// Ends the round and asks for the reserve, because a copy has found no room.
+    pub fn on_no_room(&mut self, core: &StorageCore) {
+        core.space.want_reserve(0);
         if let Some(round) = &mut self.round {
             round.leaving.clear();
             round.queue.clear();

@@ -20,6 +20,7 @@ use super::{RepairEvent, ReplicationStateSource, StorageEvent};
 use crate::batch::BatchError;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use crate::log::compaction::GENERATION_MAX;
+use crate::log::compaction::segment_writer::QueuedDiskOp;
 use crate::log::disk::{ASIDE, DiskError, DiskEvent, FolderName, SegmentName};
 use crate::log::journal::Urgency;
 use crate::log::repair::{RewriteStep, SegmentRewrite, SegmentWalk};
@@ -270,6 +271,12 @@ impl Rewriter {
         let slot = rewriting.slot;
         rewriting.job.piece_bytes = core.piece_bytes().filter(|_| rewriting.is_evacuation);
         match rewriting.job.next(&StoredEpochs(replicas.epochs(slot))) {
+            RewriteStep::Disk(QueuedDiskOp::Put { bytes, .. })
+                if rewriting.is_evacuation && !core.space.may_continue_evacuation(bytes.len() as u64) =>
+            {
+                agenda.evacuator.on_no_room(core);
+                self.cancel(core);
+            }
             RewriteStep::Disk(todo) => {
                 let (bytes, appended) = (todo.bytes() / 2, core.pieces.appended_bytes);
                 // Each appended byte may die, so the copies that it would then call for do not wait.
@@ -315,8 +322,7 @@ impl Rewriter {
             let SegmentName { partition, .. } = rewriting.job.name;
             tracing::error!(%partition, %error, "a segment could not be rewritten; trying again later");
             if error == DiskError::NoSpace && rewriting.is_evacuation {
-                core.space.want_reserve(0);
-                agenda.evacuator.on_no_room();
+                agenda.evacuator.on_no_room(core);
             }
             self.cancel(core);
         }

@@ -277,6 +277,13 @@ impl SpaceGauge {
             .saturating_sub(shared.disks[PARTITIONS].free_bytes())
     }
 
+    /// Whether an evacuation's next write leaves room for a checkpoint. The journal and the moves may have taken what
+    /// was free when it began. It asks for less slack than then, since its own indexes have taken some.
+    pub fn may_continue_evacuation(&self, bytes: u64) -> bool {
+        self.shared()
+            .is_none_or(|shared| shared.disks[PARTITIONS].free_bytes() >= bytes + shared.slack_bytes / 8)
+    }
+
     /// Asks the node to remove its reserve, if that makes up for `missing_bytes`.
     pub fn want_reserve(&self, missing_bytes: u64) {
         if let Some(shared) = self.shared().filter(|shared| missing_bytes <= shared.reserve_bytes()) {

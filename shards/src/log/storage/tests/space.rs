@@ -178,6 +178,25 @@ fn evacuation_takes_at_most_one_file_of_room() {
 }
 
 #[test]
+fn an_evacuation_whose_room_is_taken_leaves_some_for_a_checkpoint() {
+    let mut node = Node::new(2, true);
+    node.fill(10, 8 * FILE_BYTES as u64);
+    node.idle(15);
+    node.keep_only(3);
+    while node.rig.storage.rewriter.slot().is_none() {
+        assert!(node.rig.now.as_nanos() < 100_000_000_000, "no evacuation has begun");
+        if !node.rig.complete_one() {
+            node.rig.wait(20);
+        }
+    }
+    node.rig.disk.size = Some(node.rig.disk.used() + FILE_BYTES / 12);
+    node.rig.storage.core.space.measure_soon();
+    node.idle(60);
+    assert!(node.least_free > SECTOR as u64, "{}", node.least_free);
+    node.assert_free_and_working();
+}
+
+#[test]
 fn a_disk_that_another_program_has_filled_is_freed_with_the_reserve_despite_crashes() {
     for seed in 0..6 {
         let mut node = Node::new(seed, true);
