@@ -12,6 +12,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 
+use super::hashing::in_pieces;
 use super::stalls::WatchedConnector;
 
 /// An extension of a request.
@@ -24,7 +25,9 @@ pub(super) struct ContentMd5 {
 
 impl ContentMd5 {
     pub fn new(body: &[u8], credential: Option<Arc<AzureCredential>>) -> Self {
-        let value = BASE64_STANDARD.encode(Md5::digest(body)).try_into().expect("base64 is ASCII");
+        let mut md5 = Md5::new();
+        in_pieces(body, |piece| md5.update(piece));
+        let value = BASE64_STANDARD.encode(md5.finalize()).try_into().expect("base64 is ASCII");
         Self { value, credential }
     }
 

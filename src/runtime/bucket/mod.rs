@@ -6,6 +6,7 @@ mod calls;
 mod checksums;
 mod credentials;
 mod faults;
+mod hashing;
 mod lane;
 mod provider;
 mod restore;

@@ -14,6 +14,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use super::checksums::Md5Connector;
 use super::credentials::{self, CredentialVariables};
+use super::hashing::S3Crypto;
 use super::stalls::WatchedConnector;
 use crate::config::{Remote, read_text};
 
@@ -114,6 +115,7 @@ impl Provider {
                     variables.retain(|name, _| !name.starts_with("aws_endpoint"));
                 }
                 let builder = AmazonS3Builder::new()
+                    .with_crypto_provider(Arc::new(S3Crypto))
                     .with_http_connector(WatchedConnector)
                     .with_client_options(options)
                     .with_retry(retry);

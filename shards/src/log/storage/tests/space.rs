@@ -191,6 +191,7 @@ fn an_evacuation_whose_room_is_taken_leaves_some_for_a_checkpoint() {
     }
     node.rig.disk.size = Some(node.rig.disk.used() + FILE_BYTES / 12);
     node.rig.storage.core.space.measure_soon();
+    node.settle();
     node.idle(60);
     assert!(node.least_free > SECTOR as u64, "{}", node.least_free);
     node.assert_free_and_working();
