@@ -112,6 +112,9 @@ class Deploy(unittest.TestCase):
         run(root / "usr/bin/highwater", "config", "check", root / "etc/highwater/node.yaml")
         run(root / "usr/bin/highwater-bench", "cluster", "--help")
         self.assertTrue((root / "usr/share/man/man1/highwater.1.gz").exists())
+        docs, version = root / "usr/share/doc/highwater", run("dpkg-deb", "--field", package, "Version")
+        self.assertEqual(run("dpkg-parsechangelog", "--show-field=Version", "--file", docs / "changelog.gz"), version)
+        self.assertIn(f"## {version}", run("zcat", docs / "NEWS.gz"))
         unit = self.work / "highwater.service"
         unit.write_text((root / "lib/systemd/system/highwater.service").read_text().replace("=/usr/bin/", f"={root}/usr/bin/"))
         run("systemd-analyze", "verify", "--man=no", "--recursive-errors=no", unit)

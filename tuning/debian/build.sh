@@ -17,6 +17,7 @@ out=$(realpath -e "${2:-.}")
 here=$(realpath "$(dirname "$0")")
 version=$("$program" --version | cut -d ' ' -f 2)
 architecture=$(dpkg --print-architecture)
+maintainer="${DEBFULLNAME:-Local build} <${DEBEMAIL:-root@localhost}>"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 root=$work/debian/highwater
@@ -31,6 +32,16 @@ install -D -m 644 -t "$share/highwater" "$here"/../monitoring/* "$here/../seccom
 install -D -m 644 "$here/../../LICENSE" "$share/doc/highwater/copyright"
 notices=$(dirname "$program")/THIRD-PARTY.txt
 [ ! -f "$notices" ] || install -m 644 "$notices" "$share/doc/highwater"
+gzip -9n < "$here/../../CHANGELOG.md" > "$share/doc/highwater/NEWS.gz"
+# A version without a revision makes a native package, whose changelog must have Debian's format.
+gzip -9n > "$share/doc/highwater/changelog.gz" <<CHANGELOG
+highwater ($version) unstable; urgency=medium
+
+  * Release $version. Read /usr/share/doc/highwater/NEWS.gz before you upgrade:
+    it says what you must do, what behaves differently, and what is new.
+
+ -- $maintainer  $(date --utc --rfc-email --date="@${SOURCE_DATE_EPOCH:-$EPOCHSECONDS}")
+CHANGELOG
 install -D -t "$root/DEBIAN" "$here/postinst" "$here/prerm"
 mkdir -p "$share"/{man/man1,bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
 "$program" man "$share/man/man1" > /dev/null
@@ -48,7 +59,7 @@ cat > "$root/DEBIAN/control" <<CONTROL
 Package: highwater
 Version: $version
 Architecture: $architecture
-Maintainer: ${DEBFULLNAME:-Local build} <${DEBEMAIL:-root@localhost}>
+Maintainer: $maintainer
 Installed-Size: $(du -sk "$root" | cut -f 1)
 Depends: adduser, procps$libraries
 Section: net
