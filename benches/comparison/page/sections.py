@@ -106,7 +106,7 @@ def replicas(brokers: Brokers, names: Sequence[str]) -> Measured:
     for name in names:
         # Kafka ends if it deletes a segment that waits for its flush.
         client = replace(ON_THREE_NODES[name], command=f"{ON_THREE_NODES[name].command} --topic-config=file.delete.delay.ms=12000")
-        warm_up(brokers, partial(client.run, brokers), seconds_max=9)
+        warm_up(brokers, partial(client.run, brokers), seconds_max=60)
         with meter.metered(brokers) as counted:
             sample = client.run(brokers, brokers.setting.seconds)
         bytes_per_second = max(sample["rate"], 1) * RECORD_BYTES
