@@ -52,7 +52,7 @@ pub(super) struct GossipSocket {
     is_v6: bool,
 }
 
-/// Binds a socket for [`super::Swim`]. A socket on the IPv6 wildcard address receives IPv4 as well.
+/// Binds a socket for gossip. A socket on the IPv6 wildcard address receives IPv4 as well.
 ///
 /// # Errors
 /// Fails if the operating system refuses, for example because the port is taken.

@@ -307,7 +307,7 @@ impl Delivery {
     /// Blocks this thread until the record is acknowledged.
     ///
     /// # Errors
-    /// Returns the error of a failed write. [`Error::outcome`](crate::Error::outcome) shows whether the record may
+    /// Returns the error of a failed write. [`Error::outcome`] shows whether the record may
     /// still be in the log.
     pub fn wait(self) -> Result<Placed> {
         self.look().unwrap_or_else(|| wait_on(self))
