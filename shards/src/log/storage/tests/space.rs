@@ -179,22 +179,25 @@ fn evacuation_takes_at_most_one_file_of_room() {
 
 #[test]
 fn an_evacuation_whose_room_is_taken_leaves_some_for_a_checkpoint() {
-    let mut node = Node::new(2, true);
-    node.fill(10, 8 * FILE_BYTES as u64);
-    node.idle(15);
-    node.keep_only(3);
-    while node.rig.storage.rewriter.slot().is_none() {
-        assert!(node.rig.now.as_nanos() < 100_000_000_000, "no evacuation has begun");
-        if !node.rig.complete_one() {
-            node.rig.wait(20);
+    // The rig refuses a write that does not fit, so only one that just fits would fill the disk.
+    for room_kib in (12..30).step_by(3) {
+        let mut node = Node::new(2, true);
+        node.fill(10, 8 * FILE_BYTES as u64);
+        node.idle(15);
+        node.keep_only(3);
+        while node.rig.storage.rewriter.slot().is_none() {
+            assert!(node.rig.now.as_nanos() < 100_000_000_000, "no evacuation has begun");
+            if !node.rig.complete_one() {
+                node.rig.wait(20);
+            }
         }
+        node.rig.disk.size = Some(node.rig.disk.used() + room_kib * 1024);
+        node.rig.storage.core.space.measure_soon();
+        node.settle();
+        node.idle(60);
+        assert!(node.least_free > SECTOR as u64, "{room_kib}: {}", node.least_free);
+        node.assert_free_and_working();
     }
-    node.rig.disk.size = Some(node.rig.disk.used() + FILE_BYTES / 12);
-    node.rig.storage.core.space.measure_soon();
-    node.settle();
-    node.idle(60);
-    assert!(node.least_free > SECTOR as u64, "{}", node.least_free);
-    node.assert_free_and_working();
 }
 
 #[test]
