@@ -43,9 +43,9 @@ def run(fleet, mayhem, count):
         failures = hand_off(fleet, mayhem.random, 20)
         assert not failures, failures
         mayhem.await_progress()
-    errors = samples(fleet, "request_errors_total", "error") - before[0]
-    assert not errors.keys() - set(USUAL), f"clients got errors: {errors}"
-    assert elections() == before[1], "there was an election"
+        errors = samples(fleet, "request_errors_total", "error") - before[0]
+        assert elections() == before[1], "there was an election"
+        assert not errors.keys() - set(USUAL), f"clients got errors: {errors}"
     buckets = pauses()
     bound = lambda share: next(le for le, below in buckets.items() if below >= share * buckets["+Inf"])
     mayhem.check()
@@ -68,7 +68,10 @@ def main():
             print(f"node {n}", *fleet.last_lines(n, 15), sep="\n  ", file=sys.stderr)
         traceback.print_exc()
     mayhem.close()
-    shutil.rmtree(home)
+    if status:
+        print(f"the nodes' logs and data stay in {home}")
+    else:
+        shutil.rmtree(home)
     sys.stdout.flush()
     os._exit(status)
 
