@@ -19,7 +19,8 @@ from repair.spoil import KINDS
 
 SCRUBBED = {"storage.scrub_interval_ms": 2000}
 # The defaults, in place of those of the profile `dev`.
-LARGE = {"settings": {"storage.journal_file_bytes": "64MiB", "storage.tail_bytes": "256MiB", "storage.checkpoint_bytes": "512MiB"}}
+LARGE = {"settings": {"storage.journal_file_bytes": "64MiB", "storage.tail_bytes": "256MiB", "storage.checkpoint_bytes": "512MiB",
+                      "storage.journal_bytes_max": "2GiB"}}
 
 # The cases of a line share a cluster with these arguments, until one of them fails.
 DEFAULT = [
