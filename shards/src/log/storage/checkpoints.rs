@@ -615,9 +615,11 @@ fn may_be_partial(core: &StorageCore, agenda: &Agenda) -> bool {
         return false;
     }
     // A replay from a partial checkpoint meets the journal's damage again, and finds the same holes. But it may not repeat
-    // a truncation that salvage has inferred, since it can begin behind the marks that were the reason.
-    let has_truncation = |slot| core.logs.get(slot).is_some_and(|log| log.cut > log.moved.lsn);
-    !(agenda.checkpoint.is_needed() && core.logs.slots().any(has_truncation))
+    // a truncation that recovery has inferred, since it rebuilds no log, and can begin behind the marks that were the reason.
+    let bars = |log: &PartitionLog| {
+        log.has_inferred_cut() || (agenda.checkpoint.is_needed() && log.has_pending_cut())
+    };
+    !core.logs.slots().any(|slot| core.logs.get(slot).is_some_and(bars))
 }
 
 /// Returns how many syncs a checkpoint may have in flight now.

@@ -49,7 +49,7 @@ pub(super) struct PartitionLog {
     pub marked: u64,
     pub tail: Tail,
     /// Truncations, new log start offsets and log deletions that still have to be applied to the segment files, oldest
-    /// first. In the journal, all of them come after `moved.lsn`.
+    /// first. In the journal, none of them comes before `moved.lsn`.
     pub notes: VecDeque<PendingNote>,
     /// How far the journal has been applied to the log's segments. Entries reach the journal first, so the segments may
     /// lag behind the log's current state.
@@ -113,6 +113,8 @@ pub(super) enum HandoffStage {
 pub(super) struct PendingNote {
     pub lsn: Lsn,
     pub note: Note,
+    /// Whether recovery has inferred this truncation. The journal then lacks it, and `lsn` may equal `moved.lsn`.
+    pub is_inferred: bool,
 }
 
 /// The state of a log's segments, which lag behind the journal. The segments include all journal entries up to position
@@ -257,7 +259,7 @@ impl PartitionLog {
     pub fn note(&mut self, lsn: Lsn, note: Note) -> u64 {
         assert!(lsn >= self.last, "entries of a log ascend");
         self.last = lsn;
-        self.notes.push_back(PendingNote { lsn, note });
+        self.notes.push_back(PendingNote { lsn, note, is_inferred: false });
         let before = self.tail.unmoved_bytes();
         match note {
             Note::Truncated { end } => self.truncate_tail(end),
@@ -276,9 +278,18 @@ impl PartitionLog {
         before - self.tail.unmoved_bytes()
     }
 
+    /// Whether the segments may still hold records that were cut off.
+    pub fn has_pending_cut(&self) -> bool {
+        self.cut > self.moved.lsn || self.has_inferred_cut()
+    }
+
+    pub fn has_inferred_cut(&self) -> bool {
+        self.notes.iter().any(|pending| pending.is_inferred)
+    }
+
     /// Truncates the log in memory to `end`. Batches that end after it are removed.
     fn truncate_tail(&mut self, end: Offset) {
-        self.truncated_to = if self.cut > self.moved.lsn { self.truncated_to.min(end) } else { end };
+        self.truncated_to = if self.has_pending_cut() { self.truncated_to.min(end) } else { end };
         self.cut = self.last;
         self.tail.truncate(end);
         self.end = self.end.min(end);
@@ -291,7 +302,10 @@ impl PartitionLog {
         assert!(self.start <= self.end, "a log starts before its end");
         assert!(moved.start <= moved.end, "the segments start before their end");
         assert!(moved.lsn <= self.last, "only journal entries are moved");
-        assert!(self.cut > moved.lsn || moved.end <= self.end, "only a pending cut leaves segments too long");
+        assert!(
+            self.has_pending_cut() || moved.end <= self.end,
+            "only a pending cut leaves segments too long"
+        );
         assert!(tail.iter().is_sorted_by(|a, b| a.next <= b.base && a.lsn < b.lsn), "batches ascend");
         assert!(tail.back().is_none_or(|last| last.next <= self.end), "the tail ends within the log");
         assert!(tail.first_unmoved().is_none_or(|next| next.lsn > moved.lsn), "a replay skips no batch");

@@ -47,7 +47,7 @@ impl Mover {
         slot: Slot,
         noticed: PendingNote,
     ) -> bool {
-        let PendingNote { lsn, note } = noticed;
+        let PendingNote { lsn, note, .. } = noticed;
         let log = core.logs.get(slot).expect("the caller found it");
         let (start, end) = (log.moved.start, log.moved.end);
         let mut segments = log.segments.to_vec();

@@ -179,6 +179,8 @@ pub(super) fn rewind(applier: &mut Applier<'_>, slot: Slot, end: Offset, lsn: Ls
     };
     let note = Note::Truncated { end };
     applier.apply_note(slot, before.max(log.last), note);
+    let log = applier.core.logs.get_mut(slot).expect("the caller found it");
+    log.notes.back_mut().expect("it was just added").is_inferred = true;
     if applier.core.is_repair_enabled && !is_noted {
         report(applier.core, slot, RepairEvent::Rewound(end));
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::adoption::adopted;
 use super::rig::{Rig, partition, small_config};
 use crate::batch::BatchBuilder;
-use crate::log::disk::{DiskOp, FileName, SECTOR};
+use crate::ids::Offset;
+use crate::log::disk::{DiskOp, FileName, SECTOR, SegmentName};
 use crate::log::journal::{AppendRefused, OnDamage, Urgency};
 use crate::log::room::Shortage;
 use crate::log::storage::StorageConfig;
@@ -454,4 +455,45 @@ fn an_idle_shard_with_an_ample_disk_sets_no_timer() {
     node.rig.append(0, 100, Urgency::Sync).unwrap();
     node.idle(3);
     assert_eq!(node.rig.storage.core.space.due(), None);
+}
+
+#[test]
+fn no_partial_checkpoint_keeps_records_that_a_rebuild_has_cut_off() {
+    let mut rig = Rig::started(1);
+    for _ in 0..12 {
+        rig.append(0, 3_000, Urgency::Sync).unwrap();
+        rig.rest();
+    }
+    rig.crash(false);
+    rig.disk.files.remove(&FileName::Checkpoint);
+    let is_cut = |rig: &Rig| {
+        let log = rig.storage.slot(partition(0)).and_then(|slot| rig.storage.core.logs.get(slot));
+        log.is_some_and(|log| !log.notes.is_empty())
+    };
+    while !is_cut(&rig) {
+        assert!(rig.complete_one(), "the segments overlap the journal");
+    }
+    // The truncation waits for a listing of its folder.
+    let do_the_rest = |rig: &mut Rig| {
+        rig.drain();
+        while let Some(at) =
+            rig.disk.in_flight.iter().position(|(op, _)| !matches!(op, DiskOp::ListFolder { .. }))
+        {
+            let event = rig.disk.complete(at);
+            rig.storage.handle(rig.now, event);
+            rig.drain();
+        }
+    };
+    do_the_rest(&mut rig);
+    let replaced = SegmentName { partition: partition(1), base: Offset::ZERO, generation: 0 };
+    rig.storage.agenda.obsolete.add(rig.now, replaced, Offset(1));
+    rig.storage.agenda.obsolete.hurry(rig.now);
+    rig.storage.core.on_no_space(&"another log");
+    do_the_rest(&mut rig);
+    assert!(rig.report.is_some() && is_cut(&rig));
+
+    rig.crash(false);
+    rig.recover();
+    assert_eq!(rig.fatal, None);
+    rig.check_recovered();
 }
