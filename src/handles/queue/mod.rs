@@ -60,13 +60,19 @@ impl QueueBuilder {
     /// invalid, or if a consumer group has the name.
     pub fn open(self) -> Pending<Queue> {
         let Self { env, group, topic, mut settings, rights } = self;
+        if env.stop.has_begun() {
+            return Pending::ready(Err(Error::stopped()));
+        }
         Pending::begun(async move {
             let topic = env.image().topic(&topic).cloned().ok_or_else(|| Error::no_topic(&topic))?;
             super::service::check_ordinary(&topic)?;
             if !settings.is_empty() {
                 rights.check_settings(&env, &group, &mut settings)?;
                 match env.remote {
-                    Some(_) => remote_changes::configure(&env, &group, settings).await?,
+                    Some(_) => {
+                        let configured = remote_changes::configure(&env, &group, settings);
+                        env.unless_stopped(configured).await.map_err(Error::unknown)??;
+                    }
                     None => change(&env, &group, Edit::Configure(settings)).await?,
                 }
             }

@@ -177,6 +177,25 @@ fn a_revoked_partition_keeps_its_position_and_a_closed_remote_changes_nothing() 
     assert_eq!((engine.leader("late", 0), engine.leader("t", 0).is_some()), (None, true));
 }
 
+#[test]
+fn a_closed_remote_sends_no_settings_of_a_queue_and_waits_for_none() {
+    let home = Home::new("programs");
+    let engine = start(&home);
+    done(engine.create_topic(Topic::new("t"))).unwrap();
+    let (closed, waiting) = (connect(&home), connect(&home));
+    // A node would refuse this value, which shows that it has got it.
+    let [late, unanswered] = [&closed, &waiting]
+        .map(|remote| remote.queue("w", "t").unwrap().setting("share.auto.offset.reset", "never"));
+    done(closed.close()).unwrap();
+    let late = done(late.open());
+
+    engine.stop().unwrap();
+    let _silent = std::net::TcpListener::bind(home.client).unwrap();
+    let opening = unanswered.open();
+    done(waiting.close()).unwrap();
+    assert_eq!([late, done(opening)].map(|opened| opened.unwrap_err().kind()), [ErrorKind::Stopped; 2]);
+}
+
 /// Checks that the engine stops in good order after `get_rid_of` has got its last clone. The result lives until then.
 fn check_drop<T>(get_rid_of: impl FnOnce(Engine) -> T) {
     let home = Home::new("programs");
