@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use highwater_shards::ids::{LeaderEpoch, NodeId, TopicId};
 use highwater_shards::round_trip::RoundTrip;
@@ -18,6 +19,7 @@ use super::timer::Sleep;
 use super::world::{Peer, World};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::errors::ErrorCode;
+use crate::kafka::messages::api_versions::ApiVersionsRequest;
 use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
 use crate::kafka::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 use crate::metadata::collect::Collect as _;
@@ -36,6 +38,8 @@ const CONNECTIONS_MAX: usize = 3;
 const RETIRED_MAX: usize = 1024;
 /// The first version of Metadata with the ids of topics.
 const FIRST_VERSION_WITH_IDS: i16 = 10;
+/// The first version of ApiVersions with the epoch of the features, which is the revision of the node's metadata.
+const FIRST_VERSION_WITH_REVISION: i16 = 3;
 const RESOURCE_TOPIC: i8 = 2;
 
 /// Starts the task, which ends when the first result is dropped or says so.
@@ -56,6 +60,7 @@ pub(super) fn start(
         topics: BTreeSet::new(),
         missing: LiteMap::new(),
         retired: VecDeque::new(),
+        furthest: None,
         refreshed_at: Instant::ZERO,
         settings_at: Instant::ZERO,
     };
@@ -84,6 +89,8 @@ struct MetadataRefresher {
     missing: LiteMap<Arc<str>, (Instant, usize)>,
     /// The earlier ids of topics, which a node that is behind still names.
     retired: VecDeque<TopicId>,
+    /// The node with the highest revision, and that revision. One that is behind may also name an id that is new here.
+    furthest: Option<(String, u64)>,
     refreshed_at: Instant,
     /// When the topics' settings were asked for.
     settings_at: Instant,
@@ -179,6 +186,8 @@ impl MetadataRefresher {
             let (since, count) = earlier.get(&topic.name).copied().unwrap_or((now, 0));
             if count >= self.nodes.len() && now.since(since) > MISSING_TOPIC_TIMEOUT {
                 image.remove_topic(topic.id);
+                // That node may have gone with an earlier cluster.
+                self.furthest = None;
             } else {
                 self.missing.insert(Arc::clone(&topic.name), (since, count + 1));
             }
@@ -195,7 +204,8 @@ impl MetadataRefresher {
     }
 
     /// Asks the nodes one after the other, without waiting long for any. The one that answers becomes the first.
-    async fn ask(&mut self, timeout: Duration) -> Result<MetadataResponse> {
+    /// Returns its revision too, if it tells that.
+    async fn ask(&mut self, timeout: Duration) -> Result<(Option<u64>, MetadataResponse)> {
         let asked = |name: &String| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
         let topics = Some(self.topics.iter().map(asked).collect());
         let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
@@ -206,21 +216,29 @@ impl MetadataRefresher {
         loop {
             if let Some(place) = places.next() {
                 let sent = self.world.now();
-                let response =
-                    self.connection(place).call(FIRST_VERSION_WITH_IDS..=i16::MAX, timeout, request.clone());
-                responses.push(async move { (place, sent, response.await) });
+                let connection = self.connection(place);
+                let both = join(
+                    connection.call(
+                        FIRST_VERSION_WITH_REVISION..=i16::MAX,
+                        timeout,
+                        ApiVersionsRequest::default(),
+                    ),
+                    connection.call(FIRST_VERSION_WITH_IDS..=i16::MAX, timeout, request.clone()),
+                );
+                responses.push(async move { (place, sent, both.await) });
             }
             match Sleep::new(&self.world, HEDGE_AFTER).limit(responses.next()).await {
-                Some(Some((place, sent, Ok(response)))) => {
+                Some(Some((place, sent, (features, Ok(response))))) => {
                     self.round_trip.send_modify(|round_trip| round_trip.record(self.world.now().since(sent)));
                     self.nodes.rotate_left(place);
                     self.nodes
                         .iter_mut()
                         .skip(CONNECTIONS_MAX)
                         .for_each(|(_, connection)| *connection = None);
-                    return Ok(response);
+                    let revision = features.ok().and_then(|of| of.finalized_features_epoch.try_into().ok());
+                    return Ok((revision, response));
                 }
-                Some(Some((.., Err(why)))) => error = why.failure.into(),
+                Some(Some((.., (_, Err(why))))) => error = why.failure.into(),
                 Some(None) => return Err(error),
                 None => {}
             }
@@ -229,9 +247,11 @@ impl MetadataRefresher {
 
     /// Returns whether a leader has changed, and the response.
     async fn refresh(&mut self, timeout: Duration) -> Result<(bool, MetadataResponse)> {
-        let response = self.ask(timeout).await?;
+        let (revision, response) = self.ask(timeout).await?;
+        let is_behind =
+            response.controller_id < 0 || revision.is_some_and(|revision| self.note_revision(revision));
         let mut image = Image::clone(&self.images.borrow());
-        let has_changed = self.apply(&mut image, &response);
+        let has_changed = self.apply(&mut image, &response, is_behind);
         self.forget_deleted(&mut image, &response);
         for address in image.nodes.values().map(|node| crate::control::forming::show(&node.client)) {
             if self.nodes.iter().all(|(known, _)| *known != address) {
@@ -240,6 +260,18 @@ impl MetadataRefresher {
         }
         self.publish(image);
         Ok((has_changed, response))
+    }
+
+    /// Notes the revision of the node that has just answered, and returns whether another node is further. A node's own
+    /// revision may fall, as after a restore.
+    fn note_revision(&mut self, revision: u64) -> bool {
+        let node = &self.nodes[0].0;
+        let is_behind =
+            self.furthest.as_ref().is_some_and(|(other, highest)| other != node && revision < *highest);
+        if !is_behind {
+            self.furthest = Some((node.clone(), revision));
+        }
+        is_behind
     }
 
     fn publish(&self, mut image: Image) {
@@ -274,7 +306,7 @@ impl MetadataRefresher {
     }
 
     /// Takes over what is new in a response, and returns whether there are other leaders.
-    fn apply(&mut self, image: &mut Image, response: &MetadataResponse) -> bool {
+    fn apply(&mut self, image: &mut Image, response: &MetadataResponse, is_behind: bool) -> bool {
         let node = |id: &i32| u32::try_from(*id).ok().map(NodeId);
         for broker in &response.brokers {
             let (Some(id), Ok(port)) = (node(&broker.node_id), u16::try_from(broker.port)) else { continue };
@@ -291,7 +323,7 @@ impl MetadataRefresher {
             let Some(name) = returned.name.clone() else { continue };
             let old_id = image.topic(&name).map(|old| old.id);
             if let Some(old_id) = old_id.filter(|id| *id != returned.topic_id) {
-                if response.controller_id < 0 || self.retired.contains(&returned.topic_id) {
+                if is_behind || self.retired.contains(&returned.topic_id) {
                     continue;
                 }
                 self.retired.truncate(RETIRED_MAX - 1);

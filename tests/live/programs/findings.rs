@@ -5,7 +5,7 @@ use std::sync::mpsc::channel;
 use std::task::Poll;
 use std::time::Duration;
 
-use highwater::{ErrorKind, Pending, Record, Start};
+use highwater::{ErrorKind, Pending, Record, Remote, Start};
 
 use super::rig::{
     COMPACTED, HOUR, PATIENCE, SMALL_BATCHES, Way, assigned, command, done, each_way, errors, hold_core,
@@ -73,6 +73,23 @@ fn the_streams_of_a_deleted_topic_end_after_one_error() {
             assert_eq!(Vec::from_iter(errors.iter().map(|error| error.kind())), [ErrorKind::Unknown]);
         }
     });
+}
+
+#[test]
+fn a_remote_takes_no_earlier_topic_of_a_name_from_a_node_that_is_behind() {
+    let [home, other] = [(); 2].map(|()| Home::new("programs"));
+    let engine = start(&home);
+    let way = Way::new(&home, &engine, None, "t", 1);
+    (0..5).for_each(|_| way.replace_topic());
+    let remote = Remote::connect(&format!("{},{}", home.client, other.client)).unwrap();
+    let producer = remote.producer("t").open().unwrap();
+    // A younger cluster stands in for a node that has not heard of the replacements.
+    let behind = start(&other);
+    Way::new(&other, &behind, None, "t", 1);
+    // Every node is asked for a topic that none has.
+    remote.producer("absent").open().unwrap_err();
+    behind.stop().unwrap();
+    done(producer.publish(Record::new("x"))).unwrap();
 }
 
 #[test]
