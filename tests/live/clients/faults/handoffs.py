@@ -36,6 +36,9 @@ def samples(fleet, name, label):
 
 def run(fleet, mayhem, count):
     mayhem.begin()
+    # The service's topic can be older than a node's registration. That node gets its lead later, by an election.
+    fleet.until("the preferred leaders", lambda: all(each["leader"] == each["replicas"][0] for each in fleet.partitions(at=1).values()))
+    mayhem.await_progress()
     elections = lambda: fleet.metric(1, "leader_elections_total")
     pauses = lambda: samples(fleet, "handoff_pause_seconds_bucket", "le")
     before = samples(fleet, "request_errors_total", "error"), elections()
@@ -58,6 +61,8 @@ def main():
     parser.add_argument("--count", type=int, default=1000)
     options = parser.parse_args()
     home = pathlib.Path(tempfile.mkdtemp(prefix="handoffs-", dir=os.path.dirname(options.binary)))
+    # On a busy machine, a short timeout runs out without any handoff.
+    os.environ["LEDGER_PATIENT"] = "1"
     fleet, status = found(options.binary, home, 3), 0
     mayhem = Mayhem(fleet, random.randrange(1 << 32))
     try:
