@@ -23,7 +23,6 @@ const ORDERS: &str = "orders";
 const INVOICES: &str = "invoices";
 const ORDER_PARTITIONS: u64 = 5;
 const INVOICE_PARTITIONS: u32 = 2;
-const PATIENT_TIMEOUT: Duration = Duration::from_secs(120);
 const REST: Duration = Duration::from_millis(800);
 /// Half of a burst fits, so that the other half waits for room.
 const BUFFER_BYTES: usize = 200;
@@ -80,8 +79,8 @@ impl HandleUser {
         let notes = File::options().create_new(true).append(true).open(folder.join(&name))?;
         let user = Arc::new(Self { source, slot, name, folder: folder.to_owned(), notes });
         let roles: [(&str, HandleRole); 5] = [
-            ("patient", |user, count| user.produce("patient", PATIENT_TIMEOUT, count)),
-            ("hasty", |user, count| user.produce("hasty", hasty_timeout(), count)),
+            ("patient", |user, count| user.produce("patient", Duration::from_secs(120), count)),
+            ("hasty", |user, count| user.produce("hasty", Duration::from_millis(500), count)),
             ("consumer", |user, _| user.consume()),
             ("member", Self::bill),
             ("worker", Self::work),
@@ -271,8 +270,4 @@ fn commit_invoices(
         transaction.consumed(group, records)?;
     }
     Ok(transaction.commit())
-}
-
-fn hasty_timeout() -> Duration {
-    if std::env::var_os("LEDGER_PATIENT").is_some() { PATIENT_TIMEOUT } else { Duration::from_millis(500) }
 }

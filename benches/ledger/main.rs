@@ -2,7 +2,7 @@
 //!
 //! `ledger serve` takes the arguments of `highwater serve`, and runs a node with the service. The variables
 //! `LEDGER_PARTITIONS` and `LEDGER_DURABILITY` describe its topic. With `LEDGER_NOTES`, a folder, the node also runs the
-//! handles of `mayhem.py`. With `LEDGER_PATIENT`, none of their producers has a short timeout.
+//! handles of `mayhem.py`.
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark: it looks at the clock, and sleeps")]
 

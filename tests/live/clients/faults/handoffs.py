@@ -61,8 +61,6 @@ def main():
     parser.add_argument("--count", type=int, default=1000)
     options = parser.parse_args()
     home = pathlib.Path(tempfile.mkdtemp(prefix="handoffs-", dir=os.path.dirname(options.binary)))
-    # On a busy machine, a short timeout runs out without any handoff.
-    os.environ["LEDGER_PATIENT"] = "1"
     fleet, status = found(options.binary, home, 3), 0
     mayhem = Mayhem(fleet, random.randrange(1 << 32))
     try:
