@@ -326,6 +326,29 @@ fn after_a_check_no_journal_file_from_before_it_is_needed() {
 }
 
 #[test]
+fn a_repair_waits_long_for_a_far_leader_unless_that_has_crashed_or_is_replaced() {
+    for crashes in [true, false] {
+        let mut world = checkpointed();
+        world.direct(C, ShardCommand::Slack(SECOND));
+        world.held = [(A, C)].into();
+        world.damage_segment(C, &numbered(14), InjectedDamage::Record);
+        world.verify(&[C]);
+        let has_given_up = |cluster: &Cluster| {
+            let state = &cluster.rigs[&on(C)].shard.snapshot().repair.replicas[0].state;
+            !matches!(state, RepairState::Rewriting { percent: 40 })
+        };
+        assert!(!world.pass_until(7 * SECOND, has_given_up));
+        if crashes {
+            world.crash(&[A]);
+        } else {
+            world.lead(B);
+        }
+        world.pass(7 * SECOND);
+        assert_eq!(world.repair_stats(C).repairs, 1, "crashes: {crashes}");
+    }
+}
+
+#[test]
 fn a_repair_that_waits_for_an_answer_holds_up_neither_a_stop_nor_a_removal() {
     for stops in [true, false] {
         let mut world = checkpointed();

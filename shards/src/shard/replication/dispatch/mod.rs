@@ -149,10 +149,7 @@ impl ShardReplication {
                 ReplicationTimer::Drain(slot) => self.drains.on_timer(core, health, replicas, slot),
                 ReplicationTimer::Repair(slot) => self.step_repair(replicas, slot),
                 ReplicationTimer::Continue(slot) => self.retry_continue_history(replicas, slot),
-                ReplicationTimer::RangeRequest => {
-                    let missing = self.repairs.on_range_timeout(core, replicas);
-                    self.on_missing(replicas, missing);
-                }
+                ReplicationTimer::RangeRequest => self.on_range_timeout(replicas),
                 ReplicationTimer::Join(slot) => self.retry_join(replicas, slot),
                 ReplicationTimer::Disk => self.stalls.check_disk(core, &self.leading, replicas),
                 ReplicationTimer::Floor => self.floor_reports.on_timer(core, replicas),

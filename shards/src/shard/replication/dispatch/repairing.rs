@@ -101,6 +101,13 @@ impl ShardReplication {
         }
     }
 
+    pub(super) fn on_range_timeout(&mut self, replicas: &mut Replicas) {
+        let leader = self.repairs.rewriting().and_then(|slot| self.following.subscription(slot));
+        let suppliers = Suppliers { leader, leading: &self.leading, candidacies: &self.candidacies };
+        let missing = self.repairs.on_range_timeout(&mut self.core, replicas, suppliers);
+        self.on_missing(replicas, missing);
+    }
+
     pub(super) fn step_repair(&mut self, replicas: &mut Replicas, slot: Slot) {
         let leader = self.following.subscription(slot);
         let suppliers = Suppliers { leader, leading: &self.leading, candidacies: &self.candidacies };

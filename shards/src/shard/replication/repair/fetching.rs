@@ -16,8 +16,9 @@ use crate::round_trip::slack_for_bytes;
 use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 use crate::sort;
 use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage, ReplicaLogInfo};
+use crate::time::Instant;
 
-/// How long a replica may take to answer.
+/// How long a near replica may take to answer, and how often a far one is checked for being gone.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A range that the other replicas are asked for, one after the other.
@@ -34,6 +35,7 @@ pub(super) struct RepairFetch {
     resumes: Offset,
     /// How long each may take to answer.
     timeout: Duration,
+    asked_at: Instant,
 }
 
 /// A range that no replica has supplied. It goes to [`Repairs::give_up`], unless the log is truncated before it.
@@ -76,6 +78,7 @@ impl Repairs {
             stale,
             covers_all_replicas,
             timeout: RESPONSE_TIMEOUT + slack_for_bytes(core.slack, SUPPLY_BYTES),
+            asked_at: core.now,
         });
         if job.is_aside {
             read_aside(replicas, slot, range);
@@ -85,8 +88,8 @@ impl Repairs {
     }
 
     fn ask_next(&mut self, core: &mut ReplicationCore, replicas: &mut ReplicaCore) -> Option<MissingRange> {
-        let job = self.job.as_ref()?;
-        let (slot, fetch) = (job.slot, job.fetch.as_ref()?);
+        let job = self.job.as_mut()?;
+        let (slot, fetch) = (job.slot, job.fetch.as_mut()?);
         let partition = replicas.partitions.get(slot)?;
         // A deleted key may come back with a stale log's records, so they are taken only if no other copy is left.
         let may_ask = fetch.covers_all_replicas || fetch.sources.len() > fetch.stale;
@@ -103,15 +106,42 @@ impl Repairs {
         match core.streams.encoder_for(conn) {
             Some(encoder) => {
                 encoder.repair(handle, RepairMessage::RangeRequest(want));
-                core.timers.set(ReplicationTimer::RangeRequest, core.now + fetch.timeout);
+                fetch.asked_at = core.now;
+                core.timers.set(ReplicationTimer::RangeRequest, core.now + RESPONSE_TIMEOUT);
                 None
             }
-            None => self.on_range_timeout(core, replicas),
+            None => self.skip_source(core, replicas),
         }
     }
 
+    /// Returns the replica whose segment the storage is writing.
+    pub fn rewriting(&self) -> Option<Slot> {
+        self.job.as_ref().map(|job| job.slot)
+    }
+
+    /// A far replica may take minutes, so it is awaited only while it can still answer.
     #[must_use]
     pub fn on_range_timeout(
+        &mut self,
+        core: &mut ReplicationCore,
+        replicas: &mut ReplicaCore,
+        suppliers: Suppliers<'_>,
+    ) -> Option<MissingRange> {
+        let job = self.job.as_ref()?;
+        let fetch = job.fetch.as_ref()?;
+        let (source, deadline) = (*fetch.sources.last()?, fetch.asked_at + fetch.timeout);
+        // An answer may be under way although its subscription has ended, and this pass would give its records up.
+        let is_last_pass = self.all.get(&job.slot).is_some_and(|repair| repair.accepts_loss());
+        let may_answer = core.streams.open_peer(source.0).is_some()
+            && (is_last_pass || suppliers.contains(job.slot, source));
+        if may_answer && core.now < deadline {
+            core.timers.set(ReplicationTimer::RangeRequest, deadline.min(core.now + RESPONSE_TIMEOUT));
+            return None;
+        }
+        self.skip_source(core, replicas)
+    }
+
+    fn skip_source(
         &mut self,
         core: &mut ReplicationCore,
         replicas: &mut ReplicaCore,

@@ -90,6 +90,12 @@ pub(super) enum RepairProgress {
 }
 
 impl Suppliers<'_> {
+    fn contains(self, slot: Slot, source: (ConnId, Handle)) -> bool {
+        self.leader == Some(source)
+            || self.leading.log_infos(slot).any(|(of, _)| (of.conn, of.handle) == source)
+            || self.candidacies.answers(slot).iter().any(|answer| answer.id() == source)
+    }
+
     /// Returns the end of the longest follower of a stale leader, if that lies in a hole. Such a leader fills no hole, so
     /// no follower would ever enter the ISR and take the lead.
     pub fn stuck_followers_end(self, replicas: &ReplicaCore, slot: Slot) -> Option<Offset> {
