@@ -172,11 +172,11 @@ impl Storage {
         if !core.is_serving() {
             return;
         }
-        core.journal.as_mut().expect("the storage is running").set_lean(core.now, core.space.is_tight());
+        let journal = core.journal.as_mut().expect("the storage is running");
+        journal.set_lean(core.now, core.space.is_tight(), core.space.is_journal_below_floor());
         if core.space.is_tight() {
             agenda.obsolete.hurry(core.now);
         }
-        let journal = core.journal.as_ref().expect("the storage is running");
         let lacks_file = journal.cannot_grow() && !self.removals.unjournaled_drops().is_empty();
         // A refused write holds up the notes behind it, and takes the room that the node releases for the metadata.
         let is_awaited = journal.has_waiting_note() || core.space.is_metadata_refused();

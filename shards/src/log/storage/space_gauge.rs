@@ -62,6 +62,10 @@ impl SpaceGauge {
         self.levels.partitions == SpaceLevel::Exhausted
     }
 
+    pub fn is_journal_below_floor(&self) -> bool {
+        self.levels.journal >= SpaceLevel::BelowFloor
+    }
+
     pub fn has_two_disks(&self) -> bool {
         self.disks.journal != PARTITIONS
     }

@@ -434,3 +434,52 @@ fn a_long_backlog_is_flushed_in_bounded_groups() {
     rig.run();
     assert_eq!(rig.flushed, 100);
 }
+
+fn journal_ready_for_bulk() -> Rig {
+    let mut rig = Rig::running();
+    rig.journal.set_adopting(true);
+    rig.sync(100);
+    rig.run();
+    rig
+}
+
+#[test]
+fn the_files_that_were_made_for_bulk_go_below_the_floor_and_stay_away() {
+    let mut rig = journal_ready_for_bulk();
+    for (is_lean, is_below_floor, files) in [(true, false, 4), (true, true, 2), (false, false, 2)] {
+        rig.journal.set_lean(rig.now, is_lean, is_below_floor);
+        rig.run();
+        assert_eq!(rig.journal.file_numbers().count(), files);
+    }
+    rig.lose_power(0);
+    rig.restart();
+}
+
+#[test]
+fn a_file_is_made_again_only_after_its_removal() {
+    let mut rig = journal_ready_for_bulk();
+    rig.journal.set_lean(rig.now, true, true);
+    rig.poll();
+    rig.journal.set_lean(rig.now, false, false);
+    rig.journal.set_adopting(true);
+    rig.poll();
+    assert_eq!(rig.doing(), "remove");
+    rig.complete_kind("remove");
+    assert_eq!(rig.doing(), "prepare");
+}
+
+#[test]
+fn the_files_behind_damage_stay_below_the_floor() {
+    let mut rig = Rig::running();
+    for _ in 0..70 {
+        rig.sync(500);
+        rig.run();
+    }
+    rig.disk.raw(1).fill(0);
+    rig.config.on_damage = OnDamage::Truncate;
+    rig.begin_incarnation();
+    rig.run();
+    rig.journal.set_lean(rig.now, true, true);
+    rig.run();
+    assert_eq!(rig.journal.file_numbers().count(), 6);
+}
