@@ -228,8 +228,9 @@ fn wait_for_cause<T>(home: &Home, cause: &str, mut take_room: impl FnMut() -> T)
     let status = || highwater(&["cluster", "status", "--admin", &home.admin.to_string()]).1;
     wait_for(cause, || {
         take_room();
-        (status().contains(cause) && total(from_ref(home), "disk_below_floor") == 1).then_some(())
+        status().contains(cause).then_some(())
     });
+    assert_eq!(total(from_ref(home), "disk_below_floor"), 1);
     wait_for("the cause in the log", || fs::read_to_string(&home.log).unwrap().contains(cause).then_some(()));
     assert!(free_mib(home) > 100, "the free space shows nothing");
 }

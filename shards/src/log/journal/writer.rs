@@ -439,7 +439,7 @@ impl JournalWriter {
     }
 
     fn trim(&mut self, ops: &mut OpCounter) -> Option<DiskOp> {
-        // The files behind damage may be its only proof, until a checkpoint has passed it.
+        // The files behind damage may be its only proof, so they stay until the first new file is released.
         let keeps_proof = self.follows_damage && self.files.oldest() <= self.begins.0.file;
         if keeps_proof { None } else { self.files.trim(self.next.file, ops) }
     }
