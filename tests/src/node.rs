@@ -20,6 +20,8 @@ pub fn shard_config<F: Front>(plan: &ShardParams<'_, F>) -> ShardConfig {
     let mut r = Rng::new(config.seed, "shard config", 0);
     let batch_bytes_max = config.batch_bytes_max as usize;
     let small = config.features.small_windows;
+    // Transactions write thousands of batches, which one per round trip cannot copy in time. Users have at least 1 MiB.
+    let credit_min = if config.transactions && !config.far_links.is_empty() { 1000 } else { 1 };
     let ms = Duration::from_millis;
     ShardConfig {
         node: node_id(plan.node),
@@ -43,7 +45,7 @@ pub fn shard_config<F: Front>(plan: &ShardParams<'_, F>) -> ShardConfig {
         remote_ops_max: *r.pick(&[4, 1000]),
         replication: ReplicationConfig {
             lag_max: config.lag_max,
-            stream_credit_bytes: if small { *r.pick(&[1, 1000, 50_000]) } else { 16 << 20 },
+            stream_credit_bytes: if small { *r.pick(&[credit_min, 1000, 50_000]) } else { 16 << 20 },
             unsent_bytes_max: if small { *r.pick(&[1, 5000]) } else { 4 << 20 },
             turn_bytes: if small { *r.pick(&[1, 2000]) } else { 512 << 10 },
             catch_up_in_flight_max: if small { *r.pick(&[1, 4000]) } else { 512 << 10 },
