@@ -147,9 +147,14 @@ impl Storage {
         let is_behind =
             !self.core.is_running() && self.backlog.unmoved_bytes() > self.core.config.unmoved_bytes_max;
         // The journal takes the last room only to begin, to stop, and to record a deletion.
-        let is_vital = self.core.is_stopping() || !self.removals.unjournaled_drops().is_empty();
+        let is_stopping = self.core.is_stopping();
+        let is_vital = is_stopping || !self.removals.unjournaled_drops().is_empty();
         let is_moving = self.agenda.moves.tasks_in_flight() > 0;
         let journal = self.core.journal.as_mut()?;
+        if is_stopping && (journal.is_write_refused() || (journal.cannot_grow() && journal.waits_for_file()))
+        {
+            self.core.space.want_reserve_for_journal();
+        }
         // A write that was refused needs the room before any new file does.
         let is_vital = is_vital && !journal.is_write_refused();
         journal.pause_replay(is_behind && is_moving);

@@ -75,6 +75,14 @@ impl Node {
         self.rig.disk.size = Some(self.rig.disk.used());
     }
 
+    /// Also takes what the journal gives back when it finds the disk full.
+    fn take_files_ahead(&mut self) {
+        self.take_free_space();
+        self.rig.storage.core.space.measure_soon();
+        self.settle();
+        self.take_free_space();
+    }
+
     fn idle(&mut self, seconds: u64) {
         let until = self.rig.now + Duration::from_secs(seconds);
         while self.rig.now < until {
@@ -108,7 +116,7 @@ impl Node {
 
     /// Leaves batches of log 0 in the journal of a full disk, and starts with damage to a later batch of log 9.
     fn start_with_damage(&mut self, on_damage: OnDamage) {
-        self.take_free_space();
+        self.take_files_ahead();
         for (index, byte) in [(0, 1), (0, 2), (9, 3), (9, 4), (9, 5)] {
             let batch = BatchBuilder::new().record(1, None, Some(&[byte; 1100])).build();
             self.rig.append_batch(index, &batch, Urgency::Sync).unwrap();
@@ -318,7 +326,7 @@ fn a_checkpoint_without_moves_does_not_count_as_a_wanted_one() {
     node.idle(15);
     node.keep_only(1);
     node.settle();
-    node.take_free_space();
+    node.take_files_ahead();
     node.rig.append(0, 7000, Urgency::Sync).unwrap();
     node.settle();
     let (number, before) = (node.rig.storage.checkpoint_soon(), node.rig.storage.stats().checkpoints);
@@ -496,4 +504,20 @@ fn no_partial_checkpoint_keeps_records_that_a_rebuild_has_cut_off() {
     rig.recover();
     assert_eq!(rig.fatal, None);
     rig.check_recovered();
+}
+
+#[test]
+fn a_stop_takes_the_reserve_for_records_whose_file_could_not_be_made() {
+    let mut node = Node::new(0, true);
+    node.take_free_space();
+    let batch = BatchBuilder::new().record(1, None, Some(&[7; FILE_BYTES / 8])).build();
+    // The journal has two files, and learns only afterwards that it gets no third.
+    for _ in 0..16 {
+        node.rig.append_batch(0, &batch, Urgency::Sync).unwrap();
+    }
+    node.settle();
+    node.rig.storage.stop(node.rig.now);
+    node.idle(3);
+    assert!(node.rig.stopped);
+    node.recover();
 }
