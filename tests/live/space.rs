@@ -223,13 +223,9 @@ fn deleting_a_topic_frees_a_disk_that_another_program_has_filled() {
     });
 }
 
-/// `take_room` uses up what the journal gives back below the floor, which could end the shortage.
-fn wait_for_cause<T>(home: &Home, cause: &str, mut take_room: impl FnMut() -> T) {
+fn wait_for_cause(home: &Home, cause: &str) {
     let status = || highwater(&["cluster", "status", "--admin", &home.admin.to_string()]).1;
-    wait_for(cause, || {
-        take_room();
-        status().contains(cause).then_some(())
-    });
+    wait_for(cause, || status().contains(cause).then_some(()));
     assert_eq!(total(from_ref(home), "disk_below_floor"), 1);
     wait_for("the cause in the log", || fs::read_to_string(&home.log).unwrap().contains(cause).then_some(()));
     assert!(free_mib(home) > 100, "the free space shows nothing");
@@ -262,7 +258,7 @@ fn under_a_hidden_quota_a_node_names_it_starts_and_frees_space() {
             writer.leaders.clear();
             node = home.start();
         }
-        wait_for_cause(&home, "a disk quota has run out", || restarts || writer.fill(|_| false).is_ok());
+        wait_for_cause(&home, "a disk quota has run out");
         wait_for("the needed room in the log", || node.log_text().contains("needed_bytes=").then_some(()));
         writer.delete_logs(&home);
         writer.check_recovery(from_ref(&home));
@@ -290,7 +286,7 @@ fn without_inodes_a_node_names_them_starts_and_frees_space() {
     take_inodes();
     writer.leaders.clear();
     let node = home.start();
-    wait_for_cause(&home, "the disk has run out of inodes", take_inodes);
+    wait_for_cause(&home, "the disk has run out of inodes");
     writer.delete_logs(&home);
     writer.check_recovery(from_ref(&home));
 
@@ -298,7 +294,7 @@ fn without_inodes_a_node_names_them_starts_and_frees_space() {
         take_inodes();
         (writer.order(RECORD_BYTES) == Err(KAFKA_STORAGE_ERROR)).then_some(())
     });
-    wait_for_cause(&home, "the disk has run out of inodes", take_inodes);
+    wait_for_cause(&home, "the disk has run out of inodes");
     (0..100).for_each(|number| fs::remove_file(disk.folder.join(number.to_string())).unwrap());
     writer.check_recovery(from_ref(&home));
     assert!(node.stop().success());

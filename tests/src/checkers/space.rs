@@ -158,10 +158,16 @@ pub fn check_refusal(node: NodeId, limit: Shortage, unnamed_seconds: u32) -> Che
 }
 
 /// Checks a node at rest, after the deletion.
-pub fn check_freed(node: NodeId, free_bytes: u64, floor_bytes: u64) -> CheckResult {
+pub fn check_freed(
+    node: NodeId,
+    free_bytes: u64,
+    floor_bytes: u64,
+    describe_disk: impl FnOnce() -> String,
+) -> CheckResult {
     if free_bytes < floor_bytes {
         let what = format!(
-            "node {node} has {free_bytes} bytes free after the deletion, and a floor of {floor_bytes}"
+            "node {node} has {free_bytes} bytes free after the deletion, and a floor of {floor_bytes}; {}",
+            describe_disk()
         );
         return Err(broken(FREEING, what));
     }

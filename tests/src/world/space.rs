@@ -133,6 +133,7 @@ impl<B: SimNodeBuilder> SimNode<B> {
         if lacks_inodes || (volume.is_quota && free < 2 * file_bytes) {
             space.doubt();
         }
+        self.tend_reserve(free);
         Some(space)
     }
 
@@ -153,6 +154,15 @@ impl<B: SimNodeBuilder> SimNode<B> {
             *reserve_bytes = space.reserve_bytes();
             space.set_reserve_held(true);
         }
+    }
+
+    fn describe_disk(&self) -> String {
+        let Volume { bytes, foreign_bytes, reserve_bytes, .. } =
+            self.volume.as_ref().expect("the disk has a size");
+        let segment_bytes: usize = self.segment_files().iter().map(|file| file.content.len()).sum();
+        format!(
+            "of {bytes}, segments have {segment_bytes}, the reserve {reserve_bytes} and another program {foreign_bytes}"
+        )
     }
 
     fn segment_files(&self) -> Vec<SegmentFile> {
@@ -250,7 +260,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             let shared = node.volume.as_ref().and_then(|volume| volume.space.as_ref());
             let (shared, free) =
                 shared.zip(node.free_bytes()).expect("the node has started on a disk with a size");
-            space::check_freed(node_id(at), free, shared.floor_bytes())?;
+            space::check_freed(node_id(at), free, shared.floor_bytes(), || node.describe_disk())?;
         }
         space::check_resumed(self.clients.iter().find(|client| !client.is_done()).map(|client| client.id))?;
         for at in 0..self.nodes.len() {

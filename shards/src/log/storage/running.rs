@@ -148,7 +148,7 @@ impl Storage {
             !self.core.is_running() && self.backlog.unmoved_bytes() > self.core.config.unmoved_bytes_max;
         // The journal takes the last room only to begin, to stop, and to record a deletion.
         let is_stopping = self.core.is_stopping();
-        let is_vital = is_stopping || !self.removals.unjournaled_drops().is_empty();
+        let is_vital = is_stopping || self.has_note_without_file();
         let is_moving = self.agenda.moves.tasks_in_flight() > 0;
         let journal = self.core.journal.as_mut()?;
         if is_stopping && (journal.is_write_refused() || (journal.cannot_grow() && journal.waits_for_file()))
@@ -171,7 +171,18 @@ impl Storage {
         }
     }
 
+    /// Whether the journal has refused a deletion, or has taken a note for a file that it has yet to make.
+    fn has_note_without_file(&self) -> bool {
+        !self.removals.unjournaled_drops().is_empty()
+            || self
+                .core
+                .journal
+                .as_ref()
+                .is_some_and(|journal| journal.has_waiting_note() && journal.waits_for_file())
+    }
+
     fn on_space_measured(&mut self, result: Result<ByDisk<DiskRoom>, DiskError>) {
+        let has_note_without_file = self.has_note_without_file();
         let Self { core, agenda, scrubber, .. } = self;
         let has_changed = core.space.on_measured(core.now, result);
         if !core.is_serving() {
@@ -182,7 +193,7 @@ impl Storage {
         if core.space.is_tight() {
             agenda.obsolete.hurry(core.now);
         }
-        let lacks_file = journal.cannot_grow() && !self.removals.unjournaled_drops().is_empty();
+        let lacks_file = journal.cannot_grow() && has_note_without_file;
         // A refused write holds up the notes behind it, and takes the room that the node releases for the metadata.
         let is_awaited = journal.has_waiting_note() || core.space.is_metadata_refused();
         if lacks_file || (journal.is_write_refused() && is_awaited) {

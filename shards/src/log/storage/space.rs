@@ -195,7 +195,7 @@ impl SharedSpace {
         self.evacuation_bytes().min(self.disk_bytes / 16)
     }
 
-    fn missing_reserve_bytes(&self, disk: usize) -> u64 {
+    pub fn missing_reserve_bytes(&self, disk: usize) -> u64 {
         if disk == PARTITIONS && self.lacks_reserve.load(Relaxed) { self.reserve_bytes() } else { 0 }
     }
 

@@ -24,6 +24,7 @@ pub(super) struct SpaceGauge {
     levels: ByDisk<SpaceLevel>,
     /// The worse of `levels`, and at least below the floor while the metadata has no room.
     level: SpaceLevel,
+    is_journal_visibly_short: bool,
     /// When the last measurement began, and the allocations that the node had completed by then.
     measured_at: Instant,
     completed_bytes: ByDisk<u64>,
@@ -62,8 +63,9 @@ impl SpaceGauge {
         self.levels.partitions == SpaceLevel::Exhausted
     }
 
+    /// Goes by the reported free space. Under a hidden limit, producers would use up any room that the journal gave back.
     pub fn is_journal_below_floor(&self) -> bool {
-        self.levels.journal >= SpaceLevel::BelowFloor
+        self.levels.journal >= SpaceLevel::BelowFloor && self.is_journal_visibly_short
     }
 
     pub fn has_two_disks(&self) -> bool {
@@ -195,6 +197,10 @@ impl SpaceGauge {
             shared.level(journal_disk, for_journal, levels_before.journal),
             shared.level(PARTITIONS, for_partitions, levels_before.partitions),
         );
+        let room = if self.has_two_disks() { rooms.journal } else { rooms.partitions };
+        self.is_journal_visibly_short = matches!(room.shortage, None | Some(Shortage::Bytes))
+            && shared.spare_bytes(journal_disk, room.free_bytes)
+                < shared.floor_bytes().saturating_add(shared.slack_bytes);
         let of_metadata = if self.is_metadata_refused() { SpaceLevel::BelowFloor } else { SpaceLevel::Ample };
         self.level = self.levels.journal.max(self.levels.partitions).max(of_metadata);
         let figures = |disk: usize, free_bytes: u64| (shared.spare_bytes(disk, free_bytes), free_bytes);
@@ -237,10 +243,21 @@ impl SpaceGauge {
         }
         let (tried, before) = (std::mem::take(&mut self.trial_bytes), space.shortage());
         if tried.journal.is_some() {
-            space.0.disks[self.disks.journal].on_trial(now, self.completed_bytes.journal, rooms.journal);
+            space.0.disks[self.disks.journal].on_trial(
+                now,
+                self.completed_bytes.journal,
+                rooms.journal,
+                false,
+            );
         }
         if tried.partitions.is_some() {
-            space.0.disks[PARTITIONS].on_trial(now, self.completed_bytes.partitions, rooms.partitions);
+            let lacks_reserve = space.0.missing_reserve_bytes(PARTITIONS) > 0;
+            space.0.disks[PARTITIONS].on_trial(
+                now,
+                self.completed_bytes.partitions,
+                rooms.partitions,
+                lacks_reserve,
+            );
         }
         space.0.is_room_taken.store(self.is_evacuating, Relaxed);
         space.shortage().filter(|&shortage| Some(shortage) != before)

@@ -506,8 +506,7 @@ fn no_partial_checkpoint_keeps_records_that_a_rebuild_has_cut_off() {
     rig.check_recovered();
 }
 
-#[test]
-fn a_stop_takes_the_reserve_for_records_whose_file_could_not_be_made() {
+fn node_with_records_whose_file_cannot_be_made() -> Node {
     let mut node = Node::new(0, true);
     node.take_free_space();
     let batch = BatchBuilder::new().record(1, None, Some(&[7; FILE_BYTES / 8])).build();
@@ -515,9 +514,41 @@ fn a_stop_takes_the_reserve_for_records_whose_file_could_not_be_made() {
     for _ in 0..16 {
         node.rig.append_batch(0, &batch, Urgency::Sync).unwrap();
     }
+    node
+}
+
+#[test]
+fn a_stop_takes_the_reserve_for_records_whose_file_could_not_be_made() {
+    let mut node = node_with_records_whose_file_cannot_be_made();
     node.settle();
     node.rig.storage.stop(node.rig.now);
     node.idle(3);
     assert!(node.rig.stopped);
     node.recover();
+}
+
+#[test]
+fn a_deletion_whose_file_could_not_be_made_gets_the_reserve() {
+    let mut node = node_with_records_whose_file_cannot_be_made();
+    node.rig.drop_log(0);
+    node.idle(5);
+    assert!(node.rig.flushed >= node.rig.last_chunk());
+}
+
+#[test]
+fn under_a_hidden_quota_the_reserve_returns_before_the_producers() {
+    let mut node = Node::new(0, true);
+    node.rig.disk.hides_size = true;
+    node.fill(10, 0);
+    node.take_free_space();
+    node.idle(5);
+    node.rig.space.as_ref().unwrap().set_reserve_held(false);
+    (node.reserve_bytes, node.rig.disk.size) = (0, Some(2 * DISK_BYTES));
+    for _ in 0..50 {
+        node.rig.wait(100);
+        node.settle();
+    }
+    assert!(node.rig.storage.is_below_floor());
+    node.idle(2);
+    assert!(node.reserve_bytes > 0 && !node.rig.storage.is_below_floor());
 }
