@@ -1,9 +1,8 @@
 //! Tracks the files of a running journal: which are needed, which can be reused, and which is created next.
 //!
-//! This module does no I/O, and the journal's writer owns its state. Files are begun in order. At most one file creation
+//! This module does no I/O, and the journal's writer owns its state. File numbers only grow. At most one file creation
 //! and one file removal are in progress at a time. A file goes through these states:
-//! - *ready*: chunks (the units of journal writes) may be written to the file. On a full disk it may be removed, and
-//!   made again later.
+//! - *ready*: chunks (the units of journal writes) may be written to the file.
 //! - *begun*: the file holds a chunk.
 //! - *spare*: recovery no longer needs the file. The file will be recycled under a new number, or removed.
 //!
@@ -67,8 +66,6 @@ pub(super) struct JournalFiles {
     pub is_adopting: bool,
     /// Whether the disk is short of space, so that the journal keeps as few files as it can.
     pub is_lean: bool,
-    /// Whether producers are refused, so that the files that were made for their bulk are removed.
-    pub is_below_floor: bool,
     /// Whether the most recent file was created so late that writes had to wait for it. If so, the next file skips
     /// zero-filling to be ready sooner.
     pub was_late: bool,
@@ -137,7 +134,6 @@ impl JournalFiles {
             spares_max: config.spare_files_max,
             is_adopting: false,
             is_lean: false,
-            is_below_floor: false,
             was_late: false,
             ready,
             begun: VecDeque::new(),
@@ -319,37 +315,17 @@ impl JournalFiles {
             && let Some(file) = self.surplus()
         {
             self.spares.remove(&file);
-            return Some(self.remove(file, ops));
+            let op = ops.next();
+            self.removing = Some((op, file));
+            return Some(DiskOp::Remove { op, file: FileName::Journal(file) });
         }
         None
     }
 
-    /// Below the floor, removes the last of the empty files that are too far ahead of `current`.
-    pub fn trim(&mut self, current: FileNo, ops: &mut OpCounter) -> Option<DiskOp> {
-        if !self.is_below_floor || self.removing.is_some() {
-            return None;
-        }
-        let (&file, _) = self.ready.last().filter(|(last, _)| last.0 > current.0 + self.ahead())?;
-        self.ready.remove(&file);
-        // Or the room that this frees would have an idle journal make the file again.
-        self.is_adopting = false;
-        Some(self.remove(file, ops))
-    }
-
-    fn remove(&mut self, file: FileNo, ops: &mut OpCounter) -> DiskOp {
-        let op = ops.next();
-        self.removing = Some((op, file));
-        DiskOp::Remove { op, file: FileName::Journal(file) }
-    }
-
     /// Decides whether to create `file` by recycling or by allocating. Returns `None` to postpone the allocation if:
-    /// - A file of that number is being removed.
     /// - An old file will soon be recyclable. Recycling is faster than zero-filling a new file.
     /// - File removals have fallen behind. Allocations must not outpace removals.
     fn creation_method(&self, file: FileNo) -> Option<CreationMethod> {
-        if self.removing.is_some_and(|(_, removing)| removing == file) {
-            return None;
-        }
         let is_misfit = self.unusable.contains_key(&file);
         match self.free_spare(|bytes, full| bytes == full && !is_misfit) {
             Some(from) => Some(CreationMethod::Recycle(from)),
@@ -446,9 +422,6 @@ impl JournalFiles {
         };
         if let Err(error) = result {
             tracing::warn!(%file, %error, "journal file that is no longer needed could not be removed");
-            if file > self.oldest {
-                self.unusable.insert(file, ());
-            }
         }
     }
 }

@@ -395,10 +395,9 @@ impl Journal {
     }
 
     /// Tells the journal whether the disk is short of space. If so, it keeps no more files than it needs.
-    pub(super) fn set_lean(&mut self, now: Instant, is_lean: bool, is_below_floor: bool) {
+    pub(super) fn set_lean(&mut self, now: Instant, is_lean: bool) {
         let Some(writer) = self.running() else { return };
         writer.files.is_lean = is_lean;
-        writer.files.is_below_floor = is_below_floor;
         // While producers are refused, the current file would hardly ever fill.
         if is_lean && writer.files.awaiting_header() > 1 {
             writer.roll_file(now);

@@ -435,13 +435,6 @@ impl JournalWriter {
         self.next_write(now, ops)
             .or_else(|| self.next_sync(ops))
             .or_else(|| self.files.next_op(now, self.missing_file(), ops))
-            .or_else(|| self.trim(ops))
-    }
-
-    fn trim(&mut self, ops: &mut OpCounter) -> Option<DiskOp> {
-        // The files behind damage may be its only proof, so they stay until the first new file is released.
-        let keeps_proof = self.follows_damage && self.files.oldest() <= self.begins.0.file;
-        if keeps_proof { None } else { self.files.trim(self.next.file, ops) }
     }
 
     fn group_bytes(&self) -> usize {

@@ -188,11 +188,11 @@ impl Storage {
         if !core.is_serving() {
             return;
         }
-        let journal = core.journal.as_mut().expect("the storage is running");
-        journal.set_lean(core.now, core.space.is_tight(), core.space.is_journal_below_floor());
+        core.journal.as_mut().expect("the storage is running").set_lean(core.now, core.space.is_tight());
         if core.space.is_tight() {
             agenda.obsolete.hurry(core.now);
         }
+        let journal = core.journal.as_ref().expect("the storage is running");
         let lacks_file = journal.cannot_grow() && has_note_without_file;
         // A refused write holds up the notes behind it, and takes the room that the node releases for the metadata.
         let is_awaited = journal.has_waiting_note() || core.space.is_metadata_refused();

@@ -24,7 +24,6 @@ pub(super) struct SpaceGauge {
     levels: ByDisk<SpaceLevel>,
     /// The worse of `levels`, and at least below the floor while the metadata has no room.
     level: SpaceLevel,
-    is_journal_visibly_short: bool,
     /// When the last measurement began, and the allocations that the node had completed by then.
     measured_at: Instant,
     completed_bytes: ByDisk<u64>,
@@ -61,11 +60,6 @@ impl SpaceGauge {
     /// Whether the little room that is left for segments is kept for evacuation and checkpoints.
     pub fn is_exhausted(&self) -> bool {
         self.levels.partitions == SpaceLevel::Exhausted
-    }
-
-    /// Goes by the reported free space. Under a hidden limit, producers would use up any room that the journal gave back.
-    pub fn is_journal_below_floor(&self) -> bool {
-        self.levels.journal >= SpaceLevel::BelowFloor && self.is_journal_visibly_short
     }
 
     pub fn has_two_disks(&self) -> bool {
@@ -197,10 +191,6 @@ impl SpaceGauge {
             shared.level(journal_disk, for_journal, levels_before.journal),
             shared.level(PARTITIONS, for_partitions, levels_before.partitions),
         );
-        let room = if self.has_two_disks() { rooms.journal } else { rooms.partitions };
-        self.is_journal_visibly_short = matches!(room.shortage, None | Some(Shortage::Bytes))
-            && shared.spare_bytes(journal_disk, room.free_bytes)
-                < shared.floor_bytes().saturating_add(shared.slack_bytes);
         let of_metadata = if self.is_metadata_refused() { SpaceLevel::BelowFloor } else { SpaceLevel::Ample };
         self.level = self.levels.journal.max(self.levels.partitions).max(of_metadata);
         let figures = |disk: usize, free_bytes: u64| (shared.spare_bytes(disk, free_bytes), free_bytes);

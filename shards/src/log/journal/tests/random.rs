@@ -61,11 +61,6 @@ fn random_incarnations(seed: u64) -> Tally {
                 5 if rig.report.is_none() => {
                     rig.journal.pause_replay(random.one_in(2));
                 }
-                6 if random.one_in(3) => {
-                    let is_short = random.one_in(2);
-                    rig.journal.set_adopting(!is_short);
-                    rig.journal.set_lean(rig.now, is_short, is_short);
-                }
                 6 => rig.poll(),
                 _ if !rig.disk.in_flight.is_empty() => {
                     let index = random.below(rig.disk.in_flight.len());

@@ -75,14 +75,6 @@ impl Node {
         self.rig.disk.size = Some(self.rig.disk.used());
     }
 
-    /// Also takes what the journal gives back when it finds the disk full.
-    fn take_files_ahead(&mut self) {
-        self.take_free_space();
-        self.rig.storage.core.space.measure_soon();
-        self.settle();
-        self.take_free_space();
-    }
-
     fn idle(&mut self, seconds: u64) {
         let until = self.rig.now + Duration::from_secs(seconds);
         while self.rig.now < until {
@@ -116,7 +108,7 @@ impl Node {
 
     /// Leaves batches of log 0 in the journal of a full disk, and starts with damage to a later batch of log 9.
     fn start_with_damage(&mut self, on_damage: OnDamage) {
-        self.take_files_ahead();
+        self.take_free_space();
         for (index, byte) in [(0, 1), (0, 2), (9, 3), (9, 4), (9, 5)] {
             let batch = BatchBuilder::new().record(1, None, Some(&[byte; 1100])).build();
             self.rig.append_batch(index, &batch, Urgency::Sync).unwrap();
@@ -326,7 +318,7 @@ fn a_checkpoint_without_moves_does_not_count_as_a_wanted_one() {
     node.idle(15);
     node.keep_only(1);
     node.settle();
-    node.take_files_ahead();
+    node.take_free_space();
     node.rig.append(0, 7000, Urgency::Sync).unwrap();
     node.settle();
     let (number, before) = (node.rig.storage.checkpoint_soon(), node.rig.storage.stats().checkpoints);
