@@ -167,7 +167,9 @@ impl EvacuationFile {
 
     fn report(&self, result: io::Result<()>) {
         let is_refused = result.as_ref().is_err_and(is_refusal);
-        self.has_failed.store(result.is_err() && !is_refused, Ordering::Relaxed);
+        let has_failed = result.is_err() && !is_refused;
+        self.has_failed.store(has_failed, Ordering::Relaxed);
+        self.space.set_reserve_failed(has_failed);
         if is_refused {
             // The next attempt waits until a trial has found the room.
             self.space.doubt();

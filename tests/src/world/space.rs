@@ -118,7 +118,7 @@ impl<B: SimNodeBuilder> SimNode<B> {
             return;
         };
         let kept_bytes = bytes * FOREIGN_PERCENT_KEPT / 100;
-        if *foreign_bytes > kept_bytes && self.free_bytes() >= Some(space.floor_bytes()) {
+        if *foreign_bytes > kept_bytes && self.free_bytes().is_some_and(|free| !space.is_below_floor(free)) {
             self.volume.as_mut().expect("it was just found").foreign_bytes = kept_bytes;
         }
     }
@@ -248,7 +248,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         }
     }
 
-    /// Takes all free space for good. An emptier disk is spared, since the deletion might not free enough of it.
+    /// Takes all free space. An emptier disk is spared, since the deletion might not free enough of it.
     fn run_other_program(&mut self, run: &SpaceScenario) {
         for (at, node) in self.nodes.iter_mut().enumerate() {
             let free = node.free_bytes().filter(|&free| run.has_other_program && free <= run.disk_bytes / 4);

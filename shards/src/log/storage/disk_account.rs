@@ -2,7 +2,7 @@
 //!
 //! A refused write outranks what the file system reports. The disk is then *in doubt*: about once a second a shard makes a
 //! trial, and what that gets counts as the free space. The doubt ends with a trial that gets all it asks for, if no write
-//! was refused since the trial before, and the node has its reserve.
+//! was refused since the trial before. A shortage also lasts until a released reserve is made again.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -98,13 +98,13 @@ impl DiskAccount {
     }
 
     /// Takes the result of a trial, which began when the allocations were at `completed_bytes`.
-    pub fn on_trial(&self, now: Instant, completed_bytes: u64, room: DiskRoom, lacks_reserve: bool) {
+    pub fn on_trial(&self, now: Instant, completed_bytes: u64, room: DiskRoom, awaits_reserve: bool) {
         let limit = room.shortage.map_or(u64::MAX, |_| completed_bytes.saturating_add(room.free_bytes));
         self.granted_bytes_max.store(limit, Relaxed);
         let of_write =
             self.has_refused.swap(false, Relaxed).then(|| self.shortage().unwrap_or(Shortage::Bytes));
         // The free space may show no limit, so nothing else keeps producers out of the reserve's room.
-        let for_reserve = self.shortage().filter(|_| lacks_reserve);
+        let for_reserve = self.shortage().filter(|_| awaits_reserve);
         self.shortage.store(room.shortage.or(of_write).or(for_reserve));
         self.next_trial_nanos.store((now + TRIAL_EVERY).as_nanos(), Relaxed);
     }

@@ -146,7 +146,7 @@ impl Storage {
     fn poll_journal_op(&mut self, now: Instant) -> Option<DiskOp> {
         let is_behind =
             !self.core.is_running() && self.backlog.unmoved_bytes() > self.core.config.unmoved_bytes_max;
-        // The journal takes the last room only to begin, to stop, and to record a deletion.
+        // The journal takes the last room only to begin, to stop, and to record a note, such as a deletion.
         let is_stopping = self.core.is_stopping();
         let is_vital = is_stopping || self.has_note_without_file();
         let is_moving = self.agenda.moves.tasks_in_flight() > 0;

@@ -61,6 +61,7 @@ pub(super) struct SharedSpace {
     pub is_room_taken: AtomicBool,
     lacks_reserve: AtomicBool,
     wants_reserve: AtomicBool,
+    has_reserve_failed: AtomicBool,
 }
 
 impl DiskSpace {
@@ -163,6 +164,11 @@ impl DiskSpace {
         }
     }
 
+    /// Says whether the reserve cannot be made for another reason than room. Producers then do not wait for it.
+    pub fn set_reserve_failed(&self, has_failed: bool) {
+        self.0.has_reserve_failed.store(has_failed, Relaxed);
+    }
+
     /// Whether a missing reserve, or a larger one, can be made now.
     pub fn may_refill_reserve(&self, free_bytes: u64) -> bool {
         let free_bytes = self.0.disks[PARTITIONS].usable_bytes(free_bytes);
@@ -195,7 +201,11 @@ impl SharedSpace {
         self.evacuation_bytes().min(self.disk_bytes / 16)
     }
 
-    pub fn missing_reserve_bytes(&self, disk: usize) -> u64 {
+    pub fn awaits_reserve(&self) -> bool {
+        self.lacks_reserve.load(Relaxed) && !self.has_reserve_failed.load(Relaxed)
+    }
+
+    fn missing_reserve_bytes(&self, disk: usize) -> u64 {
         if disk == PARTITIONS && self.lacks_reserve.load(Relaxed) { self.reserve_bytes() } else { 0 }
     }
 

@@ -241,12 +241,11 @@ impl SpaceGauge {
             );
         }
         if tried.partitions.is_some() {
-            let lacks_reserve = space.0.missing_reserve_bytes(PARTITIONS) > 0;
             space.0.disks[PARTITIONS].on_trial(
                 now,
                 self.completed_bytes.partitions,
                 rooms.partitions,
-                lacks_reserve,
+                space.0.awaits_reserve(),
             );
         }
         space.0.is_room_taken.store(self.is_evacuating, Relaxed);

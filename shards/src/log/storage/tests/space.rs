@@ -528,19 +528,22 @@ fn a_deletion_whose_file_could_not_be_made_gets_the_reserve() {
 }
 
 #[test]
-fn under_a_hidden_quota_the_reserve_returns_before_the_producers() {
-    let mut node = Node::new(0, true);
-    node.rig.disk.hides_size = true;
-    node.fill(10, 0);
-    node.take_free_space();
-    node.idle(5);
-    node.rig.space.as_ref().unwrap().set_reserve_held(false);
-    (node.reserve_bytes, node.rig.disk.size) = (0, Some(2 * DISK_BYTES));
-    for _ in 0..50 {
-        node.rig.wait(100);
-        node.settle();
+fn under_a_hidden_quota_the_reserve_returns_before_the_producers_unless_it_cannot_be_made() {
+    for has_failed in [false, true] {
+        let mut node = Node::new(0, true);
+        node.rig.disk.hides_size = true;
+        node.fill(10, 0);
+        node.take_free_space();
+        node.idle(5);
+        node.rig.space.as_ref().unwrap().set_reserve_held(false);
+        node.rig.space.as_ref().unwrap().set_reserve_failed(has_failed);
+        (node.reserve_bytes, node.rig.disk.size) = (0, Some(2 * DISK_BYTES));
+        for _ in 0..50 {
+            node.rig.wait(100);
+            node.settle();
+        }
+        assert_eq!(node.rig.storage.is_below_floor(), !has_failed);
+        node.idle(2);
+        assert!(node.reserve_bytes > 0 && !node.rig.storage.is_below_floor());
     }
-    assert!(node.rig.storage.is_below_floor());
-    node.idle(2);
-    assert!(node.reserve_bytes > 0 && !node.rig.storage.is_below_floor());
 }
