@@ -1,7 +1,7 @@
 //! What a measurement of a shard's disks asks and finds.
 
-/// The files that a trial creates: as many inodes as a new log and a checkpoint need.
-pub const TRIAL_FILES: usize = 4;
+/// The files that a trial creates: as many inodes as a checkpoint and the new segments of several logs need at once.
+pub const TRIAL_FILES: usize = 16;
 
 /// A value for each of the two places where a shard writes. They can be on one disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

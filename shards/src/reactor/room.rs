@@ -52,7 +52,13 @@ fn run_trial(folder: &Path, wanted_bytes: u64, granted_bytes: &mut u64) -> io::R
     let allocated = allocate(&file, wanted_bytes, granted_bytes);
     // Closing the file frees its blocks too, but XFS does that later.
     let _ = file.set_len(0);
-    created.and(allocated)
+    // A lack of descriptors must not hide a lack of room.
+    match created {
+        Err(error) if matches!(error.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::StorageFull) => {
+            Err(error)
+        }
+        _ => allocated,
+    }
 }
 
 fn create_unnamed(folder: &Path) -> io::Result<File> {
