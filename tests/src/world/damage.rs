@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use highwater_shards::mail::FromControl;
-use highwater_shards::repair::{RepairStats, ShardCommand};
+use highwater_shards::repair::{DamagedReplica, RepairState, RepairStats, ShardCommand};
 use highwater_shards::shard::Input;
 
 use super::{SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
 use crate::checkers::{CheckResult, broken};
 use crate::config::DamageScope;
-use crate::net::node_id;
+use crate::net::{index_of, node_id};
 use crate::plane::Plane;
 use crate::turn::TurnInput;
 
@@ -69,6 +69,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// Makes the first events, whose answers have the marks that other faults aim at. This repeats itself.
     pub(super) fn provoke(&mut self) -> CheckResult {
         if self.phase != WorldPhase::Faults {
+            if self.config.allows_loss && self.config.damage == Some(DamageScope::OneCopy) {
+                self.after(Duration::from_secs(10), WorldEvent::AcceptLoss);
+            }
             return Ok(());
         }
         let next = self.rngs.provoke.between(Duration::from_millis(300), Duration::from_secs(2));
@@ -82,6 +85,34 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             None => return Ok(()),
         };
         self.inflict(SimFault::Holes(node))
+    }
+
+    /// Runs `accept-loss` where a replica asks for it and no other log reaches its hole. A planted bug that empties logs
+    /// can take the last sound copy of a damaged batch, and then only an operator helps (rule R42). This repeats itself.
+    pub(super) fn accept_loss(&mut self) {
+        self.after(Duration::from_secs(10), WorldEvent::AcceptLoss);
+        for node in 0..self.config.nodes {
+            let damaged = self.repair_stats(node).flat_map(|stats| stats.replicas);
+            let lost: Vec<DamagedReplica> = damaged.filter(|it| self.is_last_copy(node, it)).collect();
+            for DamagedReplica { partition, holes, .. } in lost {
+                self.trace
+                    .note(self.now, &format!("the operator accepts the loss of {holes:?} in {partition}"));
+                for shard in self.ready(node).collect::<Vec<_>>() {
+                    let command = FromControl::Repair(ShardCommand::AcceptLoss(partition));
+                    self.deliver(node, shard, TurnInput::Input(Input::Control(command)));
+                }
+            }
+        }
+    }
+
+    fn is_last_copy(&self, node: usize, damaged: &DamagedReplica) -> bool {
+        let assignment = self.plane.committed_assignments().and_then(|all| all.get(&damaged.partition));
+        let (Some(assignment), Some(hole)) = (assignment, damaged.holes.first()) else { return false };
+        let mut others = assignment.replicas.iter().map(|&id| index_of(id)).filter(|&other| other != node);
+        damaged.state == RepairState::Unrepairable
+            && others.all(|other| {
+                self.replica(other, damaged.partition).is_some_and(|(_, log)| log.log_end <= hole.start)
+            })
     }
 
     /// Damages the disks of a node that has just gone down, some of the time.

@@ -147,6 +147,7 @@ enum WorldEvent<B: SimNodeBuilder> {
     Triggered(TriggeredFault),
     /// Damages segments, or begins an absence.
     Provoke,
+    AcceptLoss,
     /// The operator looks whether the absence can take its next step.
     Absence,
     /// The next step of a run whose disks have a size.
@@ -443,6 +444,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             WorldEvent::Inflict(fault) => return self.inflict(fault),
             WorldEvent::Triggered(fault) => self.inflict_aimed(fault),
             WorldEvent::Provoke => return self.provoke(),
+            WorldEvent::AcceptLoss => self.accept_loss(),
             WorldEvent::Absence => return self.step_absence(),
             WorldEvent::Space => return self.step_space(),
             WorldEvent::Undo(fault) => self.undo(fault),
