@@ -30,6 +30,8 @@ struct PendingLogRead {
     slot: Slot,
     what: LogReadKind,
     tries: u8,
+    /// The read's first offset, if only a batch of another history can stop it there.
+    must_pass: Option<Offset>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +66,15 @@ fn readable(log: &PartitionLog) -> &[SegmentMeta] {
         })) => segments,
         _ => &log.segments,
     }
+}
+
+/// Returns `from` if the batch there is known to end by `below`, as it does by the end of its segment and where memory
+/// begins. A stored batch that reaches further is from before a truncation (rule R62).
+fn must_pass(core: &StorageCore, log: &PartitionLog, from: Offset, below: Offset) -> Option<Offset> {
+    let segments = readable(log);
+    let segment = segments.get(segments.partition_point(|segment| segment.end <= from))?;
+    // In recovery, a file may be ahead of the replay.
+    (below >= segment.end.min(log.tail_base()) && core.is_running()).then_some(from)
 }
 
 impl LogReads {
@@ -106,9 +117,10 @@ impl LogReads {
             is_urgent: wanted.is_urgent,
             segments: readable(log),
         };
+        let must_pass = must_pass(core, log, wanted.from, read.below).filter(|_| wanted.first_whole);
         core.reader.read_for(purpose, read);
         let what = LogReadKind::Read(wanted, purpose, below.min(tail_base));
-        self.pending.insert(ticket, PendingLogRead { slot, what, tries });
+        self.pending.insert(ticket, PendingLogRead { slot, what, tries, must_pass });
         ReadLookup::Later
     }
 
@@ -153,6 +165,7 @@ impl LogReads {
         if !is_there || from >= in_segments {
             return find_in_memory(core, slot, timestamp_ms, below);
         }
+        let must_pass = must_pass(core, log, from, in_segments);
         core.reader.find_timestamp(TimestampRead {
             ticket,
             slot,
@@ -163,13 +176,19 @@ impl LogReads {
             segments: readable(log),
         });
         let what = LogReadKind::Find(LogTimestampSearch { searched: in_segments, ..find });
-        self.pending.insert(ticket, PendingLogRead { slot, what, tries });
+        self.pending.insert(ticket, PendingLogRead { slot, what, tries, must_pass });
         FoundBatch::Later
     }
 
     pub fn drain(&mut self, core: &mut StorageCore, damages: &Damages, scrubber: &mut Sleeper<Scrubber>) {
         while let Some(FinishedRead { ticket, result }) = core.reader.poll_done() {
             let pending = self.pending.remove(&ticket).expect("each read ends once");
+            let result = match result {
+                Ok(ReadOutput { batches, next }) if batches.is_empty() && pending.must_pass == Some(next) => {
+                    Err(scrubber.on_foreign_batch(core, pending.slot, next))
+                }
+                result => result,
+            };
             match pending.what {
                 LogReadKind::Read(..) => self.on_read_done(core, damages, scrubber, ticket, pending, result),
                 LogReadKind::Find(_) => self.on_find_done(core, scrubber, ticket, pending, result),
@@ -186,13 +205,13 @@ impl LogReads {
         pending: PendingLogRead,
         result: Result<ReadOutput, ReadFault>,
     ) {
-        let PendingLogRead { slot, tries, what: LogReadKind::Read(wanted, purpose, searched) } = pending
+        let PendingLogRead { slot, tries, what: LogReadKind::Read(wanted, purpose, searched), .. } = pending
         else {
             unreachable!("the caller saw it")
         };
         let result = match result {
             // The read ended in a gap that compaction has left. It continues after the gap, where the
-            // batches in memory may begin. With `first_whole`, a gap is the only reason for an empty result.
+            // batches in memory may begin. Or it stopped at a batch that reaches over the caller's bound, or into a hole.
             Ok(stretch)
                 if stretch.batches.is_empty()
                     && (stretch.next > wanted.from || (wanted.first_whole && searched > wanted.from)) =>
@@ -232,7 +251,7 @@ impl LogReads {
         pending: PendingLogRead,
         result: Result<ReadOutput, ReadFault>,
     ) {
-        let PendingLogRead { slot, tries, what: LogReadKind::Find(find) } = pending else {
+        let PendingLogRead { slot, tries, what: LogReadKind::Find(find), .. } = pending else {
             unreachable!("the caller saw it")
         };
         let again = match result {

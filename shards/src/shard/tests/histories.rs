@@ -47,6 +47,37 @@ fn a_segment_from_before_a_truncation_is_served_to_no_consumer() {
 }
 
 #[test]
+fn a_batch_from_before_a_truncation_that_reaches_past_its_segment_is_not_taken_for_a_gap() {
+    // The read ends where memory begins, or before that in a later segment.
+    for (committed, has_uncommitted) in [(4, false), (20, true)] {
+        let mut world = World::new(RecordLocation::Segments, 1);
+        world.cut_off(A);
+        let long = (0..30).fold(BatchBuilder::new(), |batch, _| batch.record(1000, None, Some(b"old")));
+        world.produce(Acks::Leader, long.build()).unwrap();
+        world.verify(&[A]);
+        world.crash(&[A]);
+        let mut copies = world.files(A).clone();
+        copies.retain(|file, _| matches!(file, FileName::Segment(_)));
+        world.cut_off.clear();
+        world.write_numbered(1..committed);
+        world.start_up(&[A]);
+        world.pass(SECOND);
+        world.verify(&ALL);
+        world.lead(A);
+        if has_uncommitted {
+            world.cut_off(A);
+            world.produce(Acks::Leader, keyed("<new>")).unwrap();
+            world.written.push("<new>".into());
+            world.verify(&[A]);
+        }
+        world.files(A).extend(copies);
+        assert_eq!(world.consume_from(1), Err(PartitionError::StorageFailed), "{committed}");
+        world.cut_off.clear();
+        world.assert_whole();
+    }
+}
+
+#[test]
 fn a_segment_from_before_a_truncation_is_sent_to_no_follower() {
     let (mut world, copies) = with_older_copies();
     world.lead(A);
