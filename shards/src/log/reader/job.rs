@@ -499,6 +499,9 @@ impl ReadJob {
                 if frame.base >= self.below && self.batches.is_empty() {
                     // Compaction left a gap up to `below`, and memory may hold what follows.
                     self.next = self.next.max(self.below);
+                } else if matches!(self.goal, ReadGoal::Timestamp(_)) {
+                    // The search may have skipped whole segments, which must not be blamed for this batch.
+                    self.next = self.next.max(frame.base);
                 }
                 return WindowScanEnd::End;
             }

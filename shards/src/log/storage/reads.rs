@@ -73,8 +73,9 @@ fn readable(log: &PartitionLog) -> &[SegmentMeta] {
 fn must_pass(core: &StorageCore, log: &PartitionLog, from: Offset, below: Offset) -> Option<Offset> {
     let segments = readable(log);
     let segment = segments.get(segments.partition_point(|segment| segment.end <= from))?;
-    // In recovery, a file may be ahead of the replay.
-    (below >= segment.end.min(log.tail_base()) && core.is_running()).then_some(from)
+    // In recovery, a file may be ahead of the replay. A log can be emptied within a batch, at its new start.
+    let is_settled = core.is_running() && from >= log.start;
+    (is_settled && below >= segment.end.min(log.tail_base())).then_some(from)
 }
 
 impl LogReads {

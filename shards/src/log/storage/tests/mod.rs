@@ -2,6 +2,7 @@
 //! model.
 
 mod adoption;
+mod bounds;
 mod compaction;
 mod drops;
 mod evacuation;

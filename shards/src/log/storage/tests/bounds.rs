@@ -1,0 +1,49 @@
+//! Tests of reads and searches whose bound lies within a batch of a sound log. None may take that batch for damage.
+
+use super::rig::{Rig, partition, small_config};
+use crate::batch::BatchBuilder;
+use crate::ids::Offset;
+use crate::log::Slot;
+use crate::log::journal::Urgency;
+use crate::log::storage::{FoundBatch, ReadLookup, ReadRequest};
+use crate::mail::LogConfig;
+
+const TICKET: u64 = 1;
+
+/// Returns a log whose two segments have one batch each: offsets 0..3 at 1,000 ms, and 3..6 at 2,000 ms.
+fn two_segments() -> (Rig, Slot) {
+    let mut config = small_config();
+    config.tail_bytes_max = 0;
+    let mut rig = Rig::with(config, 1);
+    rig.log_config = LogConfig { segment_bytes: 8 * 1024, retention_ms: None, ..LogConfig::default() };
+    rig.recover();
+    for timestamp_ms in [1_000, 2_000] {
+        let add = |batch: BatchBuilder, _| batch.record(timestamp_ms, None, Some(&[7; 2_400]));
+        rig.append_batch(0, &(0..3).fold(BatchBuilder::new(), add).build(), Urgency::Sync).unwrap();
+        rig.rest();
+    }
+    let slot = rig.storage.slot(partition(0)).unwrap();
+    assert_eq!(rig.storage.core.logs.get(slot).unwrap().segments.len(), 2);
+    (rig, slot)
+}
+
+#[test]
+fn a_search_that_skips_an_older_segment_finds_nothing_below_a_bound_within_a_batch() {
+    let (mut rig, slot) = two_segments();
+    let found = rig.storage.find_timestamp(rig.now, slot, 2_000, Offset(4), TICKET);
+    assert!(matches!(found, FoundBatch::Later));
+    rig.rest();
+    assert!(rig.reads[&TICKET].is_empty());
+}
+
+#[test]
+fn a_read_of_deleted_records_finds_nothing_if_the_log_was_emptied_within_their_batch() {
+    let (mut rig, slot) = two_segments();
+    rig.advance_start(0, Offset(4));
+    rig.truncate(0, Offset(4));
+    let (from, below) = (Offset(3), Offset(6));
+    let wanted = ReadRequest { from, below, bytes_max: 1, first_whole: true, is_urgent: true };
+    assert!(matches!(rig.storage.read(rig.now, slot, wanted, TICKET), ReadLookup::Later));
+    rig.rest();
+    assert!(rig.reads[&TICKET].is_empty());
+}
