@@ -500,8 +500,8 @@ impl ReadJob {
                     // Compaction left a gap up to `below`, and memory may hold what follows.
                     self.next = self.next.max(self.below);
                 } else if matches!(self.goal, ReadGoal::Timestamp(_)) {
-                    // The search may have skipped whole segments, which must not be blamed for this batch.
-                    self.next = self.next.max(frame.base);
+                    // Skipped segments must not be blamed for this batch. Its own base may be of another history.
+                    self.next = self.next.max(segment.base);
                 }
                 return WindowScanEnd::End;
             }

@@ -413,3 +413,18 @@ fn a_gap_up_to_where_memory_begins_is_passed() {
     // Here a batch lies across `below`, so it is not known whether anything is missing before it.
     assert_eq!(rig.read(&log, TestRead { below: 11, ..ask(2, 1000) }), nothing(2));
 }
+
+#[test]
+fn a_search_that_meets_a_batch_across_its_bound_stops_where_the_segment_of_that_batch_begins() {
+    let mut files = Files::new();
+    let mut log = Log::new(1);
+    log.begin_segment(&mut files, 0);
+    log.append(&mut files, 0, 2, 7, 100);
+    log.begin_segment(&mut files, 0);
+    log.append(&mut files, 0, 2, 7, 100);
+    log.append(&mut files, 0, 2, 8, 100);
+    let mut rig = Rig::new(small(), files);
+    let ticket = rig.begin_search(&log, 8, 0, 5);
+    rig.run();
+    assert_eq!(rig.done[&ticket], Ok(ReadOutput { batches: Vec::new(), next: Offset(2) }));
+}
