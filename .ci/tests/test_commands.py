@@ -130,6 +130,16 @@ class Release(Repository):
         self.call(".ci/release 600", 1, ran="")
         self.call(".ci/release 600 a b", ran="a b:1 b:2")
 
+    def test_a_clone_learns_which_seeds_have_failed(self):
+        lines = ["ok      far from seed 3", "FAILED  space from seed 5; the output is in $PWD/target/5.log", "\tFAILED seed 6:\tI3"]
+        self.write("target/a", "".join(f'echo "{line}"\n' for line in lines) + "seq -f 'FAILED %0999g' 1000; false")
+        self.call(".ci/release 600 a", 1)
+        self.commit()
+        self.call("git clone . target/clone")
+        status = self.call("target/clone/.ci/release --status", 1)
+        self.assertIn("exit status 1 | FAILED space from seed 5; the output is in target/5.log | FAILED seed 6: I3 |", status)
+        self.assertLess(len(status), 5000)
+
     def test_a_step_that_leaves_something_out_has_not_passed(self):
         for line in "left out go: none", "test x ... SKIPPED, no root", "ok   java left out: not built", "OK (skipped=2)":
             self.write("target/a", f"echo '{line}'")
