@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 
 CI = Path(__file__).resolve().parents[1]
-PLAN = "first tools\nfirst tests\nmain unit\nbeside lint\nlast smoke\nrelease a\nrelease b:1\nrelease b:2\n"
+PLAN = "first tools\nfirst tests\nmain unit\nbeside lint\nlast smoke\nrelease a\nrelease b:1\nrelease b:2\nchore build\n"
 STEP = '#!/bin/bash\n[ "$1" = tools ] || echo "$1" >> target/ran\n[ ! -e "target/$1" ] || . "target/$1"\n'
 ENV = {"PATH": os.environ["PATH"]}
 # On a busy machine a step can run before the call that starts it has returned.
@@ -23,6 +23,18 @@ def late(self, command, **options):
         os.sched_yield()
 subprocess.Popen.__init__ = late
 """
+# What .ci/search runs. Two scenarios fail with many seeds, and the next turn interrupts the release.
+SEARCHED = {
+    "target/cargo": "#!/bin/sh",
+    "tests/fuzz/guided/run": "#!/bin/sh",
+    "target/search/highwater-sim": r"""#!/bin/sh
+case $1 in
+  --help) printf 'Scenarios:\n  first one\n  last one\n' ;;
+  --scenario) for seed in $(seq 50); do printf 'FAILED seed %s:\tI3\n  run it again: %s %s\n' $seed $2 $seed; done; false ;;
+  *) kill $RELEASE; sleep 500 ;;
+esac
+""",
+}
 
 
 class Repository(unittest.TestCase):
@@ -38,7 +50,7 @@ class Repository(unittest.TestCase):
         self.commit()
 
     def write(self, name, text):
-        (self.root / name).parent.mkdir(exist_ok=True)
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         (self.root / name).write_text(text)
 
     def call(self, line, status=0, ran=None):
@@ -130,15 +142,24 @@ class Release(Repository):
         self.call(".ci/release 600", 1, ran="")
         self.call(".ci/release 600 a b", ran="a b:1 b:2")
 
-    def test_a_clone_learns_which_seeds_have_failed(self):
-        lines = ["ok      far from seed 3", "FAILED  space from seed 5; the output is in $PWD/target/5.log", "\tFAILED seed 6:\tI3"]
-        self.write("target/a", "".join(f'echo "{line}"\n' for line in lines) + "seq -f 'FAILED %0999g' 1000; false")
-        self.call(".ci/release 600 a", 1)
+    def test_a_clone_learns_what_a_search_has_found(self):
+        for name, text in SEARCHED.items():
+            self.write(name, text)
+            (self.root / name).chmod(0o755)
+        shutil.copy(CI / "search", self.root / ".ci")
+        self.commit()
+        self.write("target/a", "RELEASE=$PPID CARGO_TARGET_DIR=$PWD/target PATH=$PWD/target:$PATH .ci/search 600")
+        self.assertIn("interrupted", self.call(".ci/release 600 a", 1))
         self.commit()
         self.call("git clone . target/clone")
         status = self.call("target/clone/.ci/release --status", 1)
-        self.assertIn("exit status 1 | FAILED space from seed 5; the output is in target/5.log | FAILED seed 6: I3 |", status)
-        self.assertLess(len(status), 5000)
+        self.assertRegex(status, r"a: failed .* FAILED scenario last from seed \d+; the output is in target/failures/")
+        self.assertRegex(status, r"\| FAILED seed 1: I3 \|.* run it again: first 1 \|.* and \d+ more lines")
+
+    def test_the_record_has_the_first_words_of_a_failure(self):
+        self.write("target/a", r"printf 'ok\nFAIL: test_x\npanicked at a.rs:\nseed\0 7%0999d\nok\n'; false")
+        self.call(".ci/release 600 a", 1)
+        self.assertRegex(self.call(".ci/release --status", 1), r"exit status 1 \| FAIL: test_x \| panicked at a.rs: seed 70{,300}\n")
 
     def test_a_step_that_leaves_something_out_has_not_passed(self):
         for line in "left out go: none", "test x ... SKIPPED, no root", "ok   java left out: not built", "OK (skipped=2)":
