@@ -140,6 +140,13 @@ class Packaged(unittest.TestCase):
             sums += podman("run", "--rm", "--network=none", "--entrypoint=sha256sum", "highwater", f"/usr/bin/{name}")
             self.assertEqual(sums.split()[::2], sums.split()[:1] * 3)
 
+    def test_the_links_of_the_tarballs_manual_lead_to_its_files(self):
+        [folder] = self.unpack(self.file("*-linux.tar.gz")).glob("*-linux")
+        pages = [folder / "README.md", folder / "CHANGELOG.md", *folder.glob("docs/**/*.md"), *folder.glob("tuning/**/*.md")]
+        links = [page.parent / link for page in pages for link in re.findall(r"\]\(([^)#\s]+)", page.read_text()) if ":" not in link]
+        self.assertIn(folder / "SECURITY.md", links)
+        self.assertEqual([link for link in links if not link.exists()], [])
+
     def test_the_tarball_serves_kcat_on_a_bare_debian(self):
         root = self.unpack(self.base, self.file("*-linux.tar.gz"))
         [program] = root.glob("*-linux/highwater")

@@ -39,6 +39,7 @@ highwater ($version) unstable; urgency=medium
 
   * Release $version. Read /usr/share/doc/highwater/NEWS.gz before you upgrade:
     it says what you must do, what behaves differently, and what is new.
+    Its links lead to the manual, which is in the release's tarball.
 
  -- $maintainer  $(date --utc --rfc-email --date="@${SOURCE_DATE_EPOCH:-$EPOCHSECONDS}")
 CHANGELOG
