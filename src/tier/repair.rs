@@ -10,10 +10,13 @@ use highwater_shards::ids::{NodeId, Offset, PartitionId};
 
 use crate::cache::{RUN_BYTES_MAX, run_of};
 use crate::chain::is_gap;
-use crate::format::{self, INDEX, ObjectWriter, SpanIndex, batches, patch_folder};
+use crate::format::{self, INDEX, ObjectWriter, SpanIndex, batches, folder_name, patch_folder};
 use crate::objects::unless_lost;
 use crate::spans::{PartitionSpan, SpanSource};
 use crate::{Fault, Tier, World};
+
+/// The largest hole that is given up, whose fillers take half a MiB. A million records a second need 200 days for it.
+const GIVEN_UP_OFFSETS_MAX: u64 = 8192 * FILLER_OFFSETS_MAX;
 
 pub(crate) type OffsetRanges = Vec<Range<Offset>>;
 
@@ -50,8 +53,8 @@ impl<W: World> Tier<W> {
         place: PartitionSpan,
         start: Offset,
     ) -> Result<(OffsetRanges, String), Fault> {
-        let (mut holes, original) =
-            (Vec::from_iter(Some(place.span.base.max(start)..place.span.end)), place.original());
+        let all = Some(place.span.base.max(start)..place.span.end).filter(|all| !all.is_empty());
+        let (mut holes, original) = (Vec::from_iter(all), place.original());
         let loss = match self.subtract_readable(&original, &mut holes).await {
             Err(fault) if fault.is_loss() => fault,
             result => result.map(|()| Fault::Damaged(original.name.to_string()))?,
@@ -144,6 +147,16 @@ impl<W: World> Tier<W> {
 
     /// Has readers pass over a hole.
     pub(crate) async fn give_up(&self, place: PartitionSpan, hole: Range<Offset>) -> Result<(), Fault> {
+        if hole.end.0 - hole.start.0 > GIVEN_UP_OFFSETS_MAX {
+            return Err(Fault::Other(format!(
+                "offsets {} to {} of partition {} in {} are too many to give up, so an object or the manifest is probably \
+                 damaged: put back sound copies, and restore into a new cluster",
+                hole.start,
+                hole.end.0 - 1,
+                place.index,
+                folder_name(place.folder)
+            )));
+        }
         let (Span { epochs: (epoch, _), aged_ms, .. }, mut writer) = (place.span, self.writer(0));
         for base in (hole.start.0..hole.end.0).step_by(FILLER_OFFSETS_MAX as usize) {
             writer.add(&[filler(Offset(base), (hole.end.0 - base).min(FILLER_OFFSETS_MAX), epoch)], &[]);

@@ -16,7 +16,7 @@ use highwater_shards::sort;
 use serde::de::DeserializeOwned;
 
 use crate::chain::{chain, gap, is_gap};
-use crate::format::{self, PAGE, object_name, patch_folder};
+use crate::format::{self, PAGE, is_possible, object_name, patch_folder};
 use crate::objects::unless_lost;
 use crate::{Fault, Tier, World};
 
@@ -160,7 +160,9 @@ impl<W: World> Tier<W> {
     pub(crate) async fn page(self: &Rc<Self>, place: PartitionSpan) -> Result<Vec<Span>, Fault> {
         let stored =
             self.on_any_source(place, place.span.base, async |source| self.decoded(PAGE, source).await);
-        if let Some(spans) = unless_lost(stored.await)? {
+        if let Some(spans) =
+            unless_lost(stored.await)?.filter(|spans: &Vec<Span>| spans.iter().all(is_possible))
+        {
             return Ok(spans);
         }
         let tier = Rc::clone(self);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use highwater::metadata::image::{FeatureLevel, Image, PartitionState, Topic};
-use highwater::metadata::tiers::{Folder, History, Part, TieredTopic};
+use highwater::metadata::tiers::{Folder, History, Part, Span, TieredTopic};
 use highwater::metadata::{envelope, snapshot};
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionIndex, ProducerId, Revision, TopicId};
 use highwater_sim::checkers::batches::{header, offsets};
@@ -26,8 +26,12 @@ pub struct BucketTarget;
 
 /// Returns an object with two spans and a page that stands for them, its parts, and its batches.
 fn object() -> (Bytes, Vec<Part>, FuzzLog) {
-    let (mut writer, mut log, at) =
-        (ObjectWriter::new(0, 100), FuzzLog::default(), (PartitionIndex(0), LeaderEpoch(0)));
+    object_of(PartitionIndex(0), 1)
+}
+
+/// Likewise for a partition of a topic that has so many `partitions`.
+pub fn object_of(index: PartitionIndex, partitions: u32) -> (Bytes, Vec<Part>, FuzzLog) {
+    let (mut writer, mut log, at) = (ObjectWriter::new(0, 100), FuzzLog::default(), (index, LeaderEpoch(0)));
     (0..3).for_each(|number| log.push(&[number], b"value"));
     for batches in log.batches.chunks(2) {
         writer.add(batches, &[]);
@@ -36,7 +40,7 @@ fn object() -> (Bytes, Vec<Part>, FuzzLog) {
     writer.fold(at, &Vec::from_iter(writer.parts.iter().map(|part| part.span)));
     let label = ObjectLabel {
         topic: "t".into(),
-        partitions: 1,
+        partitions,
         replicas: 1,
         starts: vec![Default::default()],
         producer_id_next: ProducerId(9),
@@ -45,7 +49,7 @@ fn object() -> (Bytes, Vec<Part>, FuzzLog) {
     (bytes, parts, log)
 }
 
-fn manifest(parts: &[Part]) -> Vec<u8> {
+pub fn manifest(span: Span) -> Vec<u8> {
     let mut image = Image::default();
     (image.cluster_id, image.feature_level, image.tiers.object_next) = ("old".into(), FeatureLevel::TIERS, 1);
     let partitions =
@@ -53,15 +57,13 @@ fn manifest(parts: &[Part]) -> Vec<u8> {
     let config = Arc::new([("remote.storage.enable".to_owned(), "true".to_owned())].into());
     image.put_topic(Topic { id: FOLDER.0, name: "t".into(), partitions, config });
     let mut tiered = TieredTopic { folder: FOLDER, ..TieredTopic::default() };
-    tiered
-        .histories
-        .insert(PartitionIndex(0), Arc::new(History { spans: vec![parts[2].span], ..History::default() }));
+    tiered.histories.insert(PartitionIndex(0), Arc::new(History { spans: vec![span], ..History::default() }));
     image.tiers.shelves.insert(FOLDER.0, tiered);
     snapshot::encode(&image)
 }
 
 /// Puts the file where its kind belongs, and returns the batches that a restored cluster serves.
-fn restore(file: &[u8]) -> Vec<Bytes> {
+pub fn restore(file: &[u8]) -> Vec<Bytes> {
     let name = match file.strip_prefix(ENVELOPE_MAGIC) {
         Some(rest) if rest.starts_with(&OFFSETS.kind.to_le_bytes()) => {
             format!("{}/offsets-1.1", cluster_folder("old"))
@@ -98,7 +100,7 @@ impl FuzzTarget for BucketTarget {
         let (bytes, parts, _) = object();
         let groups = BTreeMap::from([("g", (1_i64, BTreeMap::from([(("t", 0_u32), 2_u64)])))]);
         vec![
-            ("manifest", manifest(&parts)),
+            ("manifest", manifest(parts[2].span)),
             ("records", bytes.into()),
             ("offsets", envelope::seal(OFFSETS, &groups)),
         ]

@@ -4,6 +4,10 @@
 //! - each fuzz target notices when its decoder returns wrong data
 //! - damaged input with recomputed CRCs gets past the decoder's CRC checks
 
+use highwater::metadata::apply::PARTITIONS_PER_TOPIC_MAX;
+use highwater::metadata::tiers::{Extent, Span};
+use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex};
+
 use super::*;
 use crate::target::u32_at;
 
@@ -25,6 +29,43 @@ fn every_target_stands_some_runs() {
         for seed in 0..300 {
             run(target.as_ref(), &corpus, seed).unwrap_or_else(|e| panic!("{} {seed}: {e}", target.name()));
         }
+    }
+}
+
+#[test]
+fn a_restore_makes_no_more_partitions_than_a_topic_can_have() {
+    let most = PARTITIONS_PER_TOPIC_MAX as u32;
+    for (index, partitions, is_served) in
+        [(0, most, true), (0, most + 1, true), (0, u32::MAX, true), (most, 1, false), (1 << 19, 1, false)]
+    {
+        let ((object, _, log), mut served) =
+            (bucket::object_of(PartitionIndex(index), partitions), Vec::new());
+        let cost = allocation_counter::measure(|| served = bucket::restore(&object));
+        let bytes_max = if partitions == most { ALLOCATION_BYTES } else { ALLOCATION_BYTES / 8 };
+        assert!(cost.bytes_max <= bytes_max, "{index} of {partitions}: {} bytes", cost.bytes_max);
+        assert_eq!(served == log.batches, is_served, "{index} of {partitions}");
+    }
+}
+
+#[test]
+fn a_restore_takes_over_nothing_that_a_log_cannot_have() {
+    let lost = Extent { object: 9, len: 1, ..Extent::default() };
+    let (last, records) = (i64::MAX as u64, bucket::object_of(PartitionIndex(0), 1).2.batches);
+    let restore = |base, end, epoch| {
+        let (base, end, epochs) = (Offset(base), Offset(end), (LeaderEpoch(epoch), LeaderEpoch(epoch)));
+        let manifest = bucket::manifest(Span { base, end, epochs, extent: lost, ..Span::default() });
+        let mut served = Vec::new();
+        let cost = allocation_counter::measure(|| served = bucket::restore(&manifest));
+        assert!(cost.bytes_max <= ALLOCATION_BYTES, "{base}..{end}: {} bytes", cost.bytes_max);
+        served
+    };
+    for (end, fillers) in [(5, 1), (1 << 44, 4), (1 << 50, 0)] {
+        assert_eq!(restore(0, end, 0).len(), fillers, "a hole up to {end}");
+    }
+    assert!(restore(5, 5, 0).is_empty());
+    // Such a manifest is damaged, so the records come from their object.
+    for (base, end, epoch) in [(9, 2, 0), (last, last + 3, 0), (last + 1, u64::MAX, 0), (0, 5, 1 << 31)] {
+        assert_eq!(restore(base, end, epoch), records, "{base}..{end} in epoch {epoch}");
     }
 }
 

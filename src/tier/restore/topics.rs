@@ -20,8 +20,6 @@ use crate::spans::PartitionSpan;
 use crate::{Fault, Hole, Tier, World};
 
 const EPOCHS_SKIPPED: u32 = 1000;
-/// No topic has more partitions, whatever an object says.
-const PARTITIONS_MAX: u32 = 1 << 20;
 /// So many lost spans are checked at once. Each may download patches, in runs of an eighth of the cache.
 const CHECKS_MAX: usize = 8;
 
@@ -77,7 +75,7 @@ impl<W: World> Tier<W> {
             let counts =
                 later.spans.keys().map(|index| index.0 + 1).chain(later.label.iter().map(|of| of.partitions));
             let first = topic.partitions.front().cloned().unwrap_or_default();
-            for _ in topic.partitions.len() as u32..counts.max().unwrap_or(0).min(PARTITIONS_MAX) {
+            for _ in topic.partitions.len() as u32..counts.max().unwrap_or(0) {
                 topic.partitions.push_back(first.clone());
             }
             let mut tiered_topic =
@@ -129,9 +127,7 @@ impl<W: World> Tier<W> {
                         Fault::Damaged(object_name(folder, **object))
                     ));
                 }
-                for part in
-                    footer.parts.iter().filter(|part| part.span.level == 0 && part.index.0 < PARTITIONS_MAX)
-                {
+                for part in footer.parts.iter().filter(|part| part.span.level == 0) {
                     later.spans.entry(part.index).or_default().push(part.span);
                 }
                 let Some(label) = footer.label else { continue };
