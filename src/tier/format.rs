@@ -100,14 +100,12 @@ pub fn open<T: DeserializeOwned>(schema: Schema, name: &str, bytes: &[u8]) -> Re
     })
 }
 
-/// No cluster gets this far. Each is half of what Kafka's protocol can carry, so a restored cluster has room to go on.
-pub(crate) const OFFSET_MAX: Offset = Offset(1 << 62);
-pub(crate) const EPOCH_MAX: LeaderEpoch = LeaderEpoch(1 << 30);
-pub(crate) const PRODUCER_ID_MAX: ProducerId = ProducerId(1 << 62);
-
 /// Whether a log can have this span. A checksum does not show that, and a restore puts the span into the metadata.
-pub(crate) fn is_possible(span: &Span) -> bool {
-    span.base <= span.end && span.end <= OFFSET_MAX && span.epochs.0.max(span.epochs.1) <= EPOCH_MAX
+pub(crate) fn is_possible(&Span { base, end, extent, epochs: (first, last), .. }: &Span) -> bool {
+    base <= end
+        && extent.len > 0
+        && i64::try_from(end.0.max(extent.at)).is_ok()
+        && i32::try_from(first.max(last).0).is_ok()
 }
 
 /// What a restore needs to know of an object's topic when it has no manifest.
@@ -138,9 +136,7 @@ impl ObjectFooter {
         }
         let (rest, parts) = last::<Vec<Part>>(PARTS, tail)?;
         let label = last::<ObjectLabel>(LABEL, rest).map(|(_, label)| label);
-        let label = label.filter(|label| {
-            label.partitions as usize <= PARTITIONS_PER_TOPIC_MAX && label.producer_id_next <= PRODUCER_ID_MAX
-        });
+        let label = label.filter(|label| label.partitions as usize <= PARTITIONS_PER_TOPIC_MAX);
         let is_sound =
             |part: &Part| (part.index.0 as usize) < PARTITIONS_PER_TOPIC_MAX && is_possible(&part.span);
         parts.iter().all(is_sound).then_some(Self { label, parts })

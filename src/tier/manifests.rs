@@ -14,10 +14,7 @@ use highwater_shards::ids::Revision;
 use highwater_shards::sort;
 use highwater_shards::time::Instant;
 
-use crate::chain::FIRST_GAP_NUMBER;
-use crate::format::{
-    EPOCH_MAX, OFFSET_MAX, PRODUCER_ID_MAX, cluster_folder, is_possible, manifest_name, manifest_number,
-};
+use crate::format::{cluster_folder, is_possible, manifest_name, manifest_number};
 use crate::objects::{GENERATIONS, REFRESH_INTERVALS};
 use crate::{Fault, Listed, Tier, World};
 
@@ -36,12 +33,9 @@ pub(crate) fn folders(image: &Image) -> impl Iterator<Item = Folder> {
     image.tiers.shelves.values().map(|tiered_topic| tiered_topic.folder)
 }
 
-fn has_possible_numbers(image: &Image) -> bool {
+fn has_possible_spans(image: &Image) -> bool {
     let mut histories = image.tiers.shelves.values().flat_map(|tiered_topic| tiered_topic.histories.values());
-    histories.all(|history| history.start <= OFFSET_MAX && history.spans.iter().all(is_possible))
-        && image.topics().flat_map(|topic| &topic.partitions).all(|state| state.leader_epoch <= EPOCH_MAX)
-        && image.producer_id_next <= PRODUCER_ID_MAX
-        && image.tiers.object_next <= FIRST_GAP_NUMBER
+    histories.all(|history| history.spans.iter().all(is_possible))
 }
 
 impl<W: World> Tier<W> {
@@ -55,7 +49,7 @@ impl<W: World> Tier<W> {
 
     pub(crate) async fn read_manifest(&self, name: &str) -> Result<Image, Fault> {
         match snapshot::decode(&self.world.get(name, None).await?) {
-            Ok(image) if has_possible_numbers(&image) => Ok(image),
+            Ok(image) if has_possible_spans(&image) => Ok(image),
             Err(error @ EnvelopeError::Newer { .. }) => {
                 Err(Fault::Other(format!("the object {name}: {error}")))
             }

@@ -327,6 +327,9 @@ impl<W: World> Tier<W> {
             .map(|(epoch, _)| *epoch)
             .or(epoch_before)
             .map_or(asked, |epoch| epoch.min(asked));
-        Ok(EpochEnd { epoch, end: index.epochs.get(next).map_or(local.end, |(_, first)| start.max(*first)) })
+        Ok(EpochEnd {
+            epoch,
+            end: index.epochs.get(next).map_or(local.end, |(_, first)| start.max(end.min(*first))),
+        })
     }
 }

@@ -158,11 +158,13 @@ impl<W: World> Tier<W> {
 
     /// Returns the content of a page. One that is lost is rebuilt from the objects that it stood for.
     pub(crate) async fn page(self: &Rc<Self>, place: PartitionSpan) -> Result<Vec<Span>, Fault> {
-        let stored =
-            self.on_any_source(place, place.span.base, async |source| self.decoded(PAGE, source).await);
-        if let Some(spans) =
-            unless_lost(stored.await)?.filter(|spans: &Vec<Span>| spans.iter().all(is_possible))
-        {
+        let read = async |source: &SpanSource| {
+            let spans: Vec<Span> = self.decoded(PAGE, source).await?;
+            // A walk through the pages ends because their levels fall.
+            let is_sound = spans.iter().all(|span| span.level < place.span.level && is_possible(span));
+            if is_sound { Ok(spans) } else { Err(Fault::Damaged(source.name.to_string())) }
+        };
+        if let Some(spans) = unless_lost(self.on_any_source(place, place.span.base, read).await)? {
             return Ok(spans);
         }
         let tier = Rc::clone(self);

@@ -74,6 +74,24 @@ pub fn restore(file: &[u8]) -> Vec<Bytes> {
     restore_alone([(object_name(FOLDER, 0), object().0), (name, Bytes::copy_from_slice(file))])
 }
 
+#[test]
+fn a_page_that_names_an_impossible_span_is_lost() {
+    let served = |change: fn(&mut Span)| {
+        let (mut writer, mut log, at) = (ObjectWriter::new(0, 100), FuzzLog::default(), Default::default());
+        log.push(&[0], b"value");
+        writer.add(&log.batches, &[]);
+        writer.close(at, Default::default(), 1);
+        let mut span = writer.parts[0].span;
+        change(&mut span);
+        writer.fold(at, &[span]);
+        let (object, parts) = writer.finish(None);
+        let manifest = manifest(Span { level: 1, end: parts[0].span.end, ..parts[1].span });
+        restore_alone([(object_name(FOLDER, 0), object), (manifest_name("old", (0, 0)), manifest.into())])
+    };
+    assert_eq!(header(&served(|_| {})[0]).records, 1);
+    assert_eq!(header(&served(|span| span.end.0 = u64::MAX)[0]).records, 0);
+}
+
 /// Corrects the checksums of the indexes in the list of parts, which may change its length.
 fn with_sound_parts(object: &[u8]) -> Option<Vec<u8>> {
     let (mut parts, (rest, len)) = (ObjectFooter::parse(object)?.parts, object.split_last_chunk()?);

@@ -63,6 +63,9 @@ fn a_restore_takes_over_nothing_that_a_log_cannot_have() {
         assert_eq!(restore(0, end, 0).len(), fillers, "a hole up to {end}");
     }
     assert!(restore(5, 5, 0).is_empty());
+    // These leave a restored log no room to go on.
+    assert!(restore(last - 3, last, 0).is_empty() && restore(0, 5, i32::MAX as u32).is_empty());
+    assert_eq!(restore(0, 5, i32::MAX as u32 - (1 << 20)).len(), 1, "a mirror's copy may have this epoch");
     // Such a manifest is damaged, so the records come from their object.
     for (base, end, epoch) in [(9, 2, 0), (last, last + 3, 0), (last + 1, u64::MAX, 0), (0, 5, 1 << 31)] {
         assert_eq!(restore(base, end, epoch), records, "{base}..{end} in epoch {epoch}");

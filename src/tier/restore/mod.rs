@@ -119,7 +119,24 @@ impl Restore {
                  the last objects are lost"
             )
         }));
-        self.offsets.retain(|_, offsets| !offsets.is_empty());
+        // A partition may be younger than the manifest and the objects, and a commit for it would never succeed.
+        let exists = |topic: &str, index: u32| {
+            self.image.topic(topic).is_some_and(|of| (index as usize) < of.partitions.len())
+        };
+        self.offsets.retain(|_, offsets| {
+            offsets.retain(|(topic, index), _| exists(topic, *index));
+            !offsets.is_empty()
+        });
+    }
+
+    /// Whether the restored cluster can count on from the old one's offsets, epochs, producer ids and object numbers.
+    fn has_room(&self) -> bool {
+        let has_room = |number: u64| i64::try_from(number.saturating_add(2 * NUMBERS_SKIPPED)).is_ok();
+        has_room(self.object_next.max(self.image.producer_id_next.0))
+            && self.topics.iter().all(|TopicRestore { tiered_topic, .. }| {
+                i32::try_from(tiered_topic.epoch.0).is_ok()
+                    && tiered_topic.histories.values().all(|history| has_room(history.end().0))
+            })
     }
 
     /// Fails unless the operator has allowed all that the restore needs. Call it before the first step.
@@ -170,6 +187,11 @@ impl<W: World> Tier<W> {
         if plan.manifest.is_none() && plan.topics.is_empty() {
             let words =
                 "the bucket has no manifest and no records under this prefix: check `storage.remote.url`";
+            return Err(Fault::Other(words.into()));
+        }
+        if !plan.has_room() {
+            let words = "the bucket names an offset, an epoch or an id that no cluster reaches, so an object or the manifest \
+                         is damaged: put back sound copies, or take an older manifest with --ago";
             return Err(Fault::Other(words.into()));
         }
         plan.topics.iter().try_for_each(|topic| check_existing_topic(topic, &self.world.image()))?;

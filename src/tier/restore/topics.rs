@@ -93,7 +93,7 @@ impl<W: World> Tier<W> {
                     .histories
                     .values()
                     .map(|history| history.end().0 - history.start.0)
-                    .sum(),
+                    .fold(0, u64::saturating_add),
                 bytes: tiered_topic.histories.values().map(|history| history.bytes()).sum(),
                 tiered_topic,
             });

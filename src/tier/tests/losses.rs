@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use highwater_metadata::tiers::Extent;
+use highwater_metadata::tiers::{Extent, Span};
 use highwater_shards::batch::parse_header;
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Answer, PartitionError};
@@ -12,7 +12,7 @@ use super::bucket::Bucket;
 use super::cluster::{Cluster, NODES};
 use super::driver::{Driver, SECOND, read};
 use super::loaded;
-use crate::format::{ObjectFooter, TOPICS, checksum, object_name};
+use crate::format::{ObjectFooter, ObjectWriter, TOPICS, checksum, object_name};
 use crate::{Consent, Findings, Scope};
 
 pub const ANYHOW: Consent = Consent { force: true, accept_loss: true, read_only: false };
@@ -109,6 +109,34 @@ const HARMS: [fn(&mut Bucket, &str); 4] = [
     |bucket, name| bucket.damage(name, |bytes| bytes.truncate(bytes.len() / 2)),
     |bucket, name| bucket.damage(name, |bytes| bytes.fill(0xff)),
 ];
+
+#[test]
+fn a_restore_commits_no_offset_for_a_partition_that_does_not_come_back() {
+    let (mut old, _) = filled(false);
+    old.sim.cluster().offsets.insert("g".into(), [(("t".into(), 0), 2), (("t".into(), 2), 0)].into());
+    old.run(15 * SECOND, 0);
+    let plan = old.successor("second").restore_with(ANYHOW).unwrap();
+    assert_eq!(Vec::from_iter(plan.offsets["g"].keys().map(|(_, index)| *index)), [0]);
+}
+
+#[test]
+fn a_footer_with_an_impossible_span_is_damaged() {
+    let (old, _) = filled(false);
+    let sound =
+        old.sim.cluster().bucket.written.values().find_map(|bytes| ObjectFooter::parse(bytes)).unwrap().parts
+            [0];
+    let is_read = |change: fn(&mut Span)| {
+        let mut writer = ObjectWriter::new(0, 100);
+        writer.parts.push(sound);
+        change(&mut writer.parts[0].span);
+        ObjectFooter::parse(&writer.finish(None).0).is_some()
+    };
+    assert!(is_read(|_| {}));
+    assert!(!is_read(|span| span.end.0 = 1 << 63));
+    assert!(!is_read(|span| span.epochs.0.0 = 1 << 31));
+    assert!(!is_read(|span| span.extent.at = u64::MAX));
+    assert!(!is_read(|span| span.extent.len = 0));
+}
 
 #[test]
 fn whichever_object_is_lost_a_restore_brings_back_all_other_records() {
