@@ -85,6 +85,33 @@ fn voters_follow_the_racks_and_the_status_says_what_one_would_stop() {
 }
 
 #[test]
+fn a_founder_switches_the_balancer_on_also_after_a_restart() {
+    let wait_for_mode = |home: &Home, mode: &str| {
+        let found = || serde_json::from_str::<Value>(&http_get(home.admin, "/cluster/balance").ok()?.1).ok();
+        wait_for(mode, || (found()?["mode"] == mode).then_some(()));
+    };
+    let id = |home: &Home| get(home, "/cluster")["cluster_id"].as_str().unwrap().to_owned();
+    let new = fleet("founder", 1, "-", &[]).remove(0);
+    let _node = new.start();
+    wait_for_mode(&new, "on");
+    assert_eq!(fs::read_to_string(new.data.join("founder")).unwrap(), id(&new));
+
+    // With that file, a cluster that was founded without the balancer is like one whose founding was interrupted.
+    let mut home = fleet("interrupted", 1, "-", &[]).remove(0);
+    home.change("cluster.balance", "advise");
+    let node = home.start();
+    let (file, cluster) = (home.data.join("founder"), id(&home));
+    assert!(node.stop().success() && !file.exists());
+    home.change("cluster.balance", "auto");
+    for (text, mode) in [(id(&new), "advise"), (cluster, "on")] {
+        fs::write(&file, text).unwrap();
+        let node = home.start();
+        wait_for_mode(&home, mode);
+        assert!(node.stop().success());
+    }
+}
+
+#[test]
 fn topics_are_created_and_grow_while_a_node_is_down() {
     let homes = fleet("away", 3, "---", &[]);
     let (mut nodes, first) = (start(&homes), &homes[0]);

@@ -62,3 +62,17 @@ fn a_rack_returns_while_its_replicas_are_being_replaced() {
     let moving = left.iter().filter(|it| it.replicas.len() > 3).count();
     assert!(0 < moving && moving < left.len(), "the situation was not reached: {left:?}");
 }
+
+/// The founders switch the balancer on once all of them have registered, which here is after each has restarted.
+#[test]
+fn a_new_cluster_balances_itself_although_a_blackout_interrupts_its_founding() {
+    let (ms, at_once) = (Duration::from_millis, Duration::from_micros(10));
+    let mut config = outage(0, [0, 1]);
+    let run = config.balancing.as_mut().expect("the seed has a balancer");
+    (run.founders, run.is_calm) = (5, false);
+    run.absences = vec![(2, at_once..ms(1000)), (5, ms(0)..ms(2500))];
+    config.script = vec![(at_once, SimFault::Stop(2)), (ms(500), SimFault::Blackout)];
+    let outcome = SimWorld::new(config, ClusterBuilder, false).run();
+    assert_eq!(outcome.violation, None);
+    assert!(outcome.counts.moves_of_the_balancer > 0);
+}

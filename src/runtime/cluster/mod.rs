@@ -111,6 +111,7 @@ pub struct ClusterDriver {
     run: u64,
     drill: Option<Drill>,
     mistake: MistakeState,
+    data_dir: PathBuf,
     distances: Distances,
     may_vote: bool,
     /// Endpoints of the configured seeds, sorted by host and port.
@@ -279,7 +280,7 @@ pub(crate) enum ClusterEffect {
     Input(control::Input),
     /// Tell the failure detector that the node's port is closed.
     PortClosed(NodeId),
-    /// Tell the control core that these nodes have just founded a cluster that is to balance itself.
+    /// Tell the control core that these nodes have founded a cluster that is to balance itself.
     Founded(Vec<NodeId>),
     /// Tell the control core how much longer to wait for the farthest node.
     Slack(Duration),
@@ -358,6 +359,7 @@ impl ClusterDriver {
             distances: Distances::default(),
             drill: Drill::of(&setup.data_dir),
             mistake: MistakeState::read(&setup.data_dir),
+            data_dir: setup.data_dir,
             may_vote,
             seeds,
             voters: setup.voters,

@@ -60,7 +60,7 @@ impl ControlPlanes {
         }
         let new = (NodeBalancer::new(node_id(node), run.balancer, true), false);
         let has_returned = self.balancers.nodes.insert(node, new).is_some();
-        if !has_returned && node < run.founders && self.membership.is_none() {
+        if node < run.founders && self.membership.is_none() {
             let control = self.members[node].host.control.as_mut().expect("it has just started");
             control.on_founded((0..run.founders).map(node_id).collect());
         }
