@@ -92,9 +92,15 @@ fn a_founder_switches_the_balancer_on_also_after_a_restart() {
     };
     let id = |home: &Home| get(home, "/cluster")["cluster_id"].as_str().unwrap().to_owned();
     let new = fleet("founder", 1, "-", &[]).remove(0);
+    // The file is soon gone, but a link to its draft keeps the text.
+    let written = new.root.join("written");
+    fs::create_dir_all(&new.data).unwrap();
+    fs::write(&written, "").unwrap();
+    fs::hard_link(&written, new.data.join("founder.new")).unwrap();
     let _node = new.start();
     wait_for_mode(&new, "on");
-    assert_eq!(fs::read_to_string(new.data.join("founder")).unwrap(), id(&new));
+    assert_eq!(fs::read_to_string(written).unwrap(), id(&new));
+    wait_for("the file's removal", || (!new.data.join("founder").exists()).then_some(()));
 
     // With that file, a cluster that was founded without the balancer is like one whose founding was interrupted.
     let mut home = fleet("interrupted", 1, "-", &[]).remove(0);
@@ -109,6 +115,11 @@ fn a_founder_switches_the_balancer_on_also_after_a_restart() {
         wait_for_mode(&home, mode);
         assert!(node.stop().success());
     }
+
+    // A cluster that was founded at an older feature level counts as upgraded.
+    let old = fleet("capped", 1, "-", &[("cluster.feature_level_max", "10")]).remove(0);
+    let _node = old.start();
+    wait_for("the file's removal", || (!old.data.join("founder").exists()).then_some(()));
 }
 
 #[test]

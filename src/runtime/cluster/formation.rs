@@ -13,15 +13,11 @@ use crate::control::forming::{
     self, ClusterId, FormationState, Founders, NodeIdentityReport, OtherClusters, Output, RollCall,
 };
 use crate::control::lease::LeaseDurations;
-use crate::data_dir::replace_file;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::Image;
 use crate::net::peers::Peers;
 use crate::raft::{AdminError, NoNetwork, Raft, RaftError};
 use crate::{NodeError, control};
-
-/// The file with the id of the cluster that this node has founded with the balancer on.
-const FOUNDER: &str = "founder";
 
 impl ClusterDriver {
     /// Starts the metadata log if the node is in a cluster. Otherwise starts the search for a cluster. The search
@@ -85,22 +81,6 @@ impl ClusterDriver {
         ClusterEffect::PersistIdentity { cluster, founders }
     }
 
-    /// The balancer goes on only once all founders have registered, and each of them may restart before that.
-    fn has_founded_with_balancer(&self, cluster: ClusterId, founds_now: bool) -> bool {
-        let mode = self.balancer.as_ref().map(|balancer| balancer.setup.config.get().mode);
-        if !matches!(mode, Some(None | Some(BalanceMode::On))) {
-            return false;
-        }
-        let (file, id) = (self.data_dir.join(FOUNDER), cluster.to_string());
-        if founds_now && let Err(error) = replace_file(&file, &id) {
-            highwater_base::warn!(
-                "cannot write {}: {error}. If the balancer only advises after a restart, set `cluster.balance: on`",
-                file.display()
-            );
-        }
-        founds_now || std::fs::read_to_string(file).is_ok_and(|founded| founded == id)
-    }
-
     /// Starts the metadata log. Call this once the node's cluster identity is durable.
     pub(crate) async fn start_raft(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
         let ClusterPhase::Persisting { cluster, founders, start } =
@@ -129,7 +109,12 @@ impl ClusterDriver {
         let mut effects = vec![ClusterEffect::Input(control::Input::ClusterId(cluster.to_string().into()))];
         let founds =
             is_new && founders.get(self.member.node).is_some_and(|founder| founder.disk == self.member.disk);
-        if self.has_founded_with_balancer(cluster, founds) {
+        let mode = self.balancer.as_ref().map(|balancer| balancer.setup.config.get().mode);
+        let balances = matches!(mode, Some(None | Some(BalanceMode::On)));
+        if founds && balances {
+            self.founder.set(cluster);
+        }
+        if balances && self.founder.is_of(cluster) {
             effects
                 .push(ClusterEffect::Founded(founders.members().iter().map(|member| member.node).collect()));
         }

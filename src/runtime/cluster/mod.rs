@@ -11,6 +11,7 @@ mod changes;
 mod discovery;
 mod distances;
 mod formation;
+mod founder;
 mod gossip;
 mod kafka;
 mod lease;
@@ -42,6 +43,7 @@ use self::addresses::MemberCall;
 use self::balancer::{BalancerDriver, BalancerSetup};
 pub use self::distances::DistanceReport;
 use self::distances::Distances;
+use self::founder::FounderMark;
 use self::gossip::{GossipDriver, GossipSetup};
 pub use self::gossip::{GossipView, KeyChange, KeySecret, MemberInfo};
 use self::lease::PendingLeaseCalls;
@@ -111,7 +113,7 @@ pub struct ClusterDriver {
     run: u64,
     drill: Option<Drill>,
     mistake: MistakeState,
-    data_dir: PathBuf,
+    founder: FounderMark,
     distances: Distances,
     may_vote: bool,
     /// Endpoints of the configured seeds, sorted by host and port.
@@ -359,7 +361,7 @@ impl ClusterDriver {
             distances: Distances::default(),
             drill: Drill::of(&setup.data_dir),
             mistake: MistakeState::read(&setup.data_dir),
-            data_dir: setup.data_dir,
+            founder: FounderMark::read(&setup.data_dir),
             may_vote,
             seeds,
             voters: setup.voters,
@@ -485,6 +487,7 @@ impl ClusterDriver {
     /// Also call this as soon as the metadata leader changes. The lease must be renewed before it expires, and the new
     /// leader should notice quickly if the old leader died.
     pub(crate) fn check_members_and_renew_lease(&mut self, image: &Image) -> Vec<ClusterEffect> {
+        self.founder.clear_if_decided(image);
         let mut effects = self.check_members(image);
         effects.extend(self.renew_lease().map(ClusterEffect::Input));
         effects
