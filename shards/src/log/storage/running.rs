@@ -123,7 +123,7 @@ impl Storage {
         if let Some(op) = self.core.io.pop() {
             return Some(op);
         }
-        if self.core.is_recovering() {
+        if self.core.is_recovering() && self.core.space.is_known() {
             self.with_recovery(StorageRecovery::step);
         }
         let has_woken = self.give_turns(replicas);
@@ -409,14 +409,10 @@ impl Storage {
 
     /// Starts pending file updates, such as segment writes and truncations, for as many logs as the limits allow.
     pub(super) fn begin_file_updates(&mut self, replicas: &dyn ReplicationStateSource) {
-        // Recovery frees nothing, so it leaves the last room alone unless its memory runs out.
-        let is_memory_short = self.backlog.unmoved_bytes() > self.core.config.unmoved_bytes_max;
-        let has_no_room =
-            self.core.no_space_until().is_some() || (self.core.is_disk_full() && !is_memory_short);
-        if (self.core.is_recovering() && has_no_room) || !self.core.can_move() {
+        if !self.core.can_move() {
             return;
         }
-        loop {
+        while !(self.core.is_recovering() && self.recovery_lacks_room()) {
             let is_behind = self.backlog.is_behind(&self.core, self.adoptions.is_waiting());
             if !self.agenda.moves.has_room(&self.core, is_behind) || self.core.has_failed() {
                 return;
@@ -429,6 +425,16 @@ impl Storage {
             while self.begin_next_task(slot, replicas) {}
             self.agenda.moves.rekey(&mut self.core, slot);
         }
+    }
+
+    /// Recovery leaves the last room alone. If its memory runs out, it takes that room one write at a time.
+    fn recovery_lacks_room(&self) -> bool {
+        let (core, unmoved_bytes) = (&self.core, self.backlog.unmoved_bytes());
+        let has_room =
+            !core.is_disk_full() && core.space.has_room_for(unmoved_bytes.min(PUT_BYTES_MAX)).partitions;
+        let must_move =
+            unmoved_bytes > core.config.unmoved_bytes_max && self.agenda.moves.tasks_in_flight() == 0;
+        core.no_space_until().is_some() || !(has_room || must_move)
     }
 
     /// Begins the next task on a log's files, if possible. Examples are a segment write and a truncation.

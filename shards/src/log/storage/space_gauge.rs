@@ -57,6 +57,11 @@ impl SpaceGauge {
         self.level
     }
 
+    /// Whether the first measurement has ended, if one is due. Until then, any write would seem to have room.
+    pub fn is_known(&self) -> bool {
+        self.has_measured || self.space.is_none()
+    }
+
     /// Whether the little room that is left for segments is kept for evacuation and checkpoints.
     pub fn is_exhausted(&self) -> bool {
         self.levels.partitions == SpaceLevel::Exhausted
@@ -163,7 +168,7 @@ impl SpaceGauge {
         wanted.journal = wanted.journal.filter(|_| self.has_two_disks());
         let take_room =
             || if self.is_evacuating { !is_rewriting } else { !shared.is_room_taken.swap(true, Relaxed) };
-        // A trial is slow, and until its first measurement a shard counts the disk as ample.
+        // A trial is slow, and recovery waits for the first measurement.
         if wanted != ByDisk::default() && self.has_measured && take_room() {
             self.trial_bytes = wanted;
         }

@@ -547,3 +547,55 @@ fn under_a_hidden_quota_the_reserve_returns_before_the_producers_unless_it_canno
         assert!(node.reserve_bytes > 0 && !node.rig.storage.is_below_floor());
     }
 }
+
+/// Kills a node whose journal alone holds 420 KB of ten logs, and leaves it `room_kib` for its start.
+fn node_killed_with_unmoved_records(room_kib: usize) -> Node {
+    let mut node = Node::new(0, true);
+    let batch = BatchBuilder::new().record(1, None, Some(&[7; 7000])).build();
+    node.rig.disk.refuses_moves = true;
+    for i in 0..60 {
+        node.rig.append_batch(i % 10, &batch, Urgency::Sync).unwrap();
+        node.settle();
+    }
+    node.rig.disk.crash(&mut node.rig.random, false);
+    node.rig.disk.refuses_moves = false;
+    node.rig.disk.size = Some(node.rig.disk.used() + room_kib * 1024);
+    node.least_free = u64::MAX;
+    node
+}
+
+#[test]
+fn a_start_on_a_nearly_full_disk_leaves_room_for_a_checkpoint() {
+    let is_measurement = |(op, _): &(DiskOp, u64)| matches!(op, DiskOp::MeasureSpace { .. });
+    for (room_kib, measures_last) in (68..200).step_by(16).flat_map(|kib| [(kib, false), (kib, true)]) {
+        let mut node = node_killed_with_unmoved_records(room_kib);
+        node.rig.restart();
+        node.rig.drain();
+        while !node.rig.disk.in_flight.is_empty() {
+            let next = node.rig.disk.in_flight.iter().position(|op| is_measurement(op) != measures_last);
+            let event = node.rig.disk.complete(next.unwrap_or(0));
+            node.rig.storage.handle(node.rig.now, event);
+            node.rig.drain();
+            node.least_free = node.least_free.min(node.rig.disk.free());
+        }
+        // The slack is half a file, and headers may take a little of it.
+        let (least, slack) = (node.least_free, (FILE_BYTES / 2 - SECTOR) as u64);
+        assert!(least > slack, "{least} bytes are left of {room_kib} KiB ({measures_last})");
+        assert!(node.rig.report.is_some());
+        node.rig.check_recovered();
+        node.rig.disk.size = Some(DISK_BYTES);
+        node.idle(3);
+        node.assert_free_and_working();
+    }
+}
+
+#[test]
+fn a_start_that_lacks_memory_and_room_moves_only_what_its_memory_cannot_hold() {
+    let mut node = node_killed_with_unmoved_records(100);
+    node.rig.config.unmoved_bytes_max = 400 * 1024;
+    node.rig.restart();
+    node.settle();
+    assert!(node.rig.storage.stats().unmoved_bytes <= 400 * 1024);
+    assert!(node.least_free > 50 * 1024, "{}", node.least_free);
+    node.rig.check_recovered();
+}
