@@ -122,8 +122,7 @@ pub(super) struct PartitionSendQueue {
     topic: Arc<str>,
     index: u32,
     options: SendOptions,
-    /// The sum of linger and timeout.
-    patience_ns: u64,
+    timeout_ns: u64,
     /// The topic's limit as the metadata has it, and the size up to which records are added to a batch.
     limit: usize,
     batch_bytes_max: usize,
@@ -183,7 +182,7 @@ impl PartitionSendQueue {
             topic: Arc::clone(topic),
             index,
             options,
-            patience_ns: (options.linger + options.timeout).as_nanos() as u64,
+            timeout_ns: options.timeout.as_nanos() as u64,
             limit: 0,
             batch_bytes_max: 0,
             open: VecDeque::new(),
@@ -286,17 +285,24 @@ impl PartitionSendQueue {
 
     #[inline]
     fn count_record(&mut self, call: &PublishCall<'_>) -> RecordTicket {
+        let deadline = self.deadline_after(call.at);
         let batch = &mut self.open.back_mut().expect("the record is in it").batch;
         let ticket = batch.ticket.at(batch.records);
         batch.buffered_bytes += call.bytes;
         batch.records += 1;
         self.buffered_bytes += call.bytes;
         self.newest_bytes = batch.buffered_bytes;
-        let deadline_ns =
-            (call.at.as_nanos() + self.patience_ns).saturating_sub(self.throttled.as_nanos() as u64);
-        batch.deadline = Instant::from_nanos(deadline_ns);
+        // The records of a batch share one linger.
+        batch.deadline = batch.deadline.max(deadline);
         self.growth.on_record(call.at);
         ticket
+    }
+
+    /// Returns the end of a timeout that begins at `start`, less the pauses so far, which [`Self::deadline`] adds again.
+    #[inline]
+    fn deadline_after(&self, start: Instant) -> Instant {
+        let end_ns = start.as_nanos() + self.timeout_ns;
+        Instant::from_nanos(end_ns.saturating_sub(self.throttled.as_nanos() as u64))
     }
 
     #[inline(never)]
@@ -310,7 +316,7 @@ impl PartitionSendQueue {
     fn begin_batch(&mut self, now: Instant, writer: BatchWriter, spares: &mut Spares) {
         let SendOptions { timeout, linger, .. } = self.options;
         self.open.push_back(OpenBatch {
-            batch: Batch::new(spares.ticket(self.index, &self.hold), Instant::ZERO),
+            batch: Batch::new(spares.ticket(self.index, &self.hold), self.deadline_after(now + linger)),
             body: Body::Filling(Filling::new(writer, now + linger + timeout / 32)),
         });
         self.lingers_until = (!linger.is_zero()).then(|| now + linger);

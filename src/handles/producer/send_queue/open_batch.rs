@@ -17,7 +17,7 @@ pub(super) struct Batch {
     pub ticket: Arc<BatchTicket>,
     /// How much of the producer's buffer its records take.
     pub buffered_bytes: usize,
-    /// When its newest record fails, if no quota has held the partition back.
+    /// When its records fail, if no quota has held the partition back.
     pub deadline: Instant,
     pub records: u32,
     /// Whether it is a part of a batch with a bad record.

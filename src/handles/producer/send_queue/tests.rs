@@ -265,6 +265,22 @@ fn a_timeout_counts_from_the_call_and_a_new_epoch_fences_the_late_batch() {
 }
 
 #[test]
+fn a_later_record_of_a_batch_puts_its_timeout_off_only_by_what_it_lacks() {
+    let ms = Duration::from_millis;
+    // When the second record comes, and when the batch fails. The linger ends at 1,000 ms.
+    for (called, fails) in [(0, 4200), (999, 4200), (1060, 4260), (1100, 4300), (1101, 4200)] {
+        let mut rig = Rig::new(SendOptions { linger: ms(1000), timeout: ms(3200), ..SendOptions::default() });
+        let first = rig.push();
+        rig.pass(ms(called));
+        let second = rig.push();
+        rig.pass(ms(fails - called - 1));
+        assert_eq!([first.clone(), second].map(outcome), [None, None], "{called}");
+        rig.pass(ms(1));
+        assert_eq!(outcome(first), Some(Err(Outcome::NotWritten)), "{called}");
+    }
+}
+
+#[test]
 fn a_batch_that_may_follow_a_late_one_into_the_log_gets_no_new_number() {
     let mut rig = Rig::known();
     rig.send();
