@@ -97,8 +97,8 @@ impl ProducerBuilder {
     }
 
     /// Sets how long after its call a record fails, at most an hour. The default is 120 s. The linger does not count,
-    /// nor does the time for which a quota holds the producer back. A batch fails as a whole, so its first record can
-    /// fail later by a thirty-second of `time`.
+    /// nor does the time for which a quota holds the producer back. A batch fails as a whole, so its earlier records can
+    /// fail later by up to a thirty-second of `time`.
     pub fn timeout(mut self, time: Duration) -> Self {
         self.options.timeout = time.min(LINGER_MAX);
         self

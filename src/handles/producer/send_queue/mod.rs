@@ -69,8 +69,9 @@ pub(super) struct PublishCall<'a> {
     pub record: &'a Record<'a>,
     /// How much of the producer's buffer it takes.
     pub bytes: usize,
-    /// When its timeout begins.
     pub at: Instant,
+    /// When its timeout begins, if it has waited for room. Otherwise that is `at`, or the end of the pause that lasts then.
+    pub waits_since: Option<Instant>,
     /// Its timestamp, unless it has one.
     pub wall_ms: i64,
 }
@@ -78,7 +79,7 @@ pub(super) struct PublishCall<'a> {
 impl<'a> PublishCall<'a> {
     #[inline]
     pub fn new(record: &'a Record<'a>, at: Instant, wall_ms: i64) -> Self {
-        Self { record, bytes: record.bytes(), at, wall_ms }
+        Self { record, bytes: record.bytes(), at, waits_since: None, wall_ms }
     }
 }
 
@@ -122,6 +123,7 @@ pub(super) struct PartitionSendQueue {
     topic: Arc<str>,
     index: u32,
     options: SendOptions,
+    linger_ns: u64,
     timeout_ns: u64,
     /// The topic's limit as the metadata has it, and the size up to which records are added to a batch.
     limit: usize,
@@ -141,8 +143,8 @@ pub(super) struct PartitionSendQueue {
     retries_at: Instant,
     last_error: Option<PartitionError>,
     /// The time for which the leader has asked to pause. It counts against no timeout.
-    pub throttled: Duration,
-    throttled_until: Instant,
+    throttled: Duration,
+    pub throttled_until: Instant,
     pub is_offline: bool,
     /// When a batch was last acknowledged, or sent while none was under way.
     moved_at: Instant,
@@ -182,6 +184,7 @@ impl PartitionSendQueue {
             topic: Arc::clone(topic),
             index,
             options,
+            linger_ns: options.linger.as_nanos() as u64,
             timeout_ns: options.timeout.as_nanos() as u64,
             limit: 0,
             batch_bytes_max: 0,
@@ -285,24 +288,19 @@ impl PartitionSendQueue {
 
     #[inline]
     fn count_record(&mut self, call: &PublishCall<'_>) -> RecordTicket {
-        let deadline = self.deadline_after(call.at);
         let batch = &mut self.open.back_mut().expect("the record is in it").batch;
         let ticket = batch.ticket.at(batch.records);
         batch.buffered_bytes += call.bytes;
         batch.records += 1;
         self.buffered_bytes += call.bytes;
         self.newest_bytes = batch.buffered_bytes;
-        // The records of a batch share one linger.
-        batch.deadline = batch.deadline.max(deadline);
+        let begins = call.waits_since.unwrap_or(call.at.max(self.throttled_until));
+        // The records of a batch share the linger of the first.
+        let patience_ns = self.timeout_ns + if batch.records == 1 { self.linger_ns } else { 0 };
+        let deadline_ns = (begins.as_nanos() + patience_ns).saturating_sub(self.throttled.as_nanos() as u64);
+        batch.deadline = batch.deadline.max(Instant::from_nanos(deadline_ns));
         self.growth.on_record(call.at);
         ticket
-    }
-
-    /// Returns the end of a timeout that begins at `start`, less the pauses so far, which [`Self::deadline`] adds again.
-    #[inline]
-    fn deadline_after(&self, start: Instant) -> Instant {
-        let end_ns = start.as_nanos() + self.timeout_ns;
-        Instant::from_nanos(end_ns.saturating_sub(self.throttled.as_nanos() as u64))
     }
 
     #[inline(never)]
@@ -316,7 +314,7 @@ impl PartitionSendQueue {
     fn begin_batch(&mut self, now: Instant, writer: BatchWriter, spares: &mut Spares) {
         let SendOptions { timeout, linger, .. } = self.options;
         self.open.push_back(OpenBatch {
-            batch: Batch::new(spares.ticket(self.index, &self.hold), self.deadline_after(now + linger)),
+            batch: Batch::new(spares.ticket(self.index, &self.hold), Instant::ZERO),
             body: Body::Filling(Filling::new(writer, now + linger + timeout / 32)),
         });
         self.lingers_until = (!linger.is_zero()).then(|| now + linger);

@@ -339,6 +339,31 @@ fn the_time_of_a_quota_counts_against_no_timeout() {
 }
 
 #[test]
+fn the_timeout_of_a_record_that_comes_during_a_pause_begins_after_it() {
+    let (mut rig, timeout) = (Rig::known(), SendOptions::default().timeout);
+    rig.send();
+    rig.throttle(2, 1, 3 * timeout);
+    rig.pass(timeout);
+    let delivery = rig.send();
+    rig.pass(3 * timeout - RETRY);
+    assert_eq!(outcome(delivery.clone()), None);
+    rig.pass(RETRY);
+    assert_eq!(outcome(delivery), Some(Err(Outcome::Unknown)));
+}
+
+#[test]
+fn a_pause_does_not_restart_the_timeout_of_a_record_that_has_waited() {
+    let (mut rig, timeout) = (Rig::known(), SendOptions::default().timeout);
+    rig.send();
+    rig.pass(timeout / 2);
+    rig.throttle(2, 1, RETRY);
+    let (record, since) = (Record::new("x"), Instant::ZERO + RETRY);
+    let call = PublishCall { waits_since: Some(since), ..PublishCall::new(&record, since, 5) };
+    rig.queue.push(&call, &mut Spares::default());
+    assert_eq!(rig.queue.deadline(), Some(since + timeout));
+}
+
+#[test]
 fn a_batch_lingers_until_its_own_time_or_until_it_is_full() {
     let ms = Duration::from_millis;
     let mut rig = Rig::new(SendOptions { linger: ms(5), ..SendOptions::default() });

@@ -118,8 +118,9 @@ struct State {
     /// The number of `try_` calls, and the empty overflow that replaces one with records.
     tries: u64,
     next_overflow: Overflow,
-    /// The longest time for which a quota has held a partition back.
+    /// The time for which a quota has held any partition back, and the end of the last pause.
     throttled: Duration,
+    throttled_until: Instant,
     /// The partition that receives records without a key. It advances with each new batch.
     turn: usize,
     /// The newest producer id, for partitions that are added to the topic.
@@ -135,7 +136,7 @@ struct State {
 
 struct WaitingRecord {
     record: OwnedRecord,
-    /// The time of its call, and `State::throttled` then.
+    /// The time of its call, or the end of the pause that lasted then, and `State::throttled` at the call.
     called: Instant,
     throttled: Duration,
     /// Its part of `State::fill`, if it has room and waits only for a `Remote` to hear of its partition.
@@ -306,7 +307,8 @@ impl Sender {
         state.may_admit |= !state.lines.has(index);
         let ((done, turn), spot) = (oneshot::channel(), (state.last_call, index));
         let (record, throttled) = (call.record.clone().into_owned(), state.throttled);
-        state.lines.push(spot, WaitingRecord { record, called: call.at, throttled, reserved_bytes, done });
+        let called = call.at.max(state.throttled_until);
+        state.lines.push(spot, WaitingRecord { record, called, throttled, reserved_bytes, done });
         Place { sender: Arc::clone(self), spot: (!has_room).then_some(spot), turn }
     }
 
@@ -455,7 +457,9 @@ impl Sender {
             state.fill.free(NO_SHARE, reserved_bytes);
             let ticket = if now < deadline {
                 let wall_ms = self.wall_ms(state, now);
-                self.take(state, index, &PublishCall::new(&record.borrow(), since.min(now), wall_ms))
+                let record = record.borrow();
+                let call = PublishCall::new(&record, since.min(now), wall_ms);
+                self.take(state, index, &PublishCall { waits_since: Some(since), ..call })
             } else {
                 let why = if needs_lookup { "no node has described" } else { "its buffer is still full for" };
                 let words = format!("the producer's timeout is over, and {why} {}/{index}", self.topic);
@@ -647,7 +651,8 @@ impl Sender {
         state.take_ended(index);
         self.watch_spares(state, now);
         let (queue, timer) = &mut state.queues[index];
-        state.throttled = state.throttled.max(queue.throttled);
+        state.throttled += queue.throttled_until.since(state.throttled_until.max(now));
+        state.throttled_until = state.throttled_until.max(queue.throttled_until);
         if let Some(at) = queue.poll_timeout(now) {
             self.arm(timer, at, Due::Queue(index));
         }
