@@ -84,7 +84,7 @@ use self::older_copy::ProposalTagger;
 pub use self::owner::REPLACED_BY_SNAPSHOT;
 use self::owner::{OwnerEvent, RecoverableState, StateOwner};
 use self::peer::RaftClientFactory;
-use self::propose::{Proposer, QueuedProposal};
+use self::propose::{Proposer, QueuedProposal, Retries};
 use self::serve::{LeaderContact, RaftServer, SnapshotTransfers};
 use self::snapshot::SnapshotFile;
 use self::state::RaftShared;
@@ -94,7 +94,7 @@ pub use self::types::DiskId;
 pub use self::types::Member;
 use self::types::{Payload, TypeConfig, raft_id};
 use highwater_control::{Input, ProposalId};
-use highwater_metadata::command::{Command, Entry};
+use highwater_metadata::command::Entry;
 use highwater_metadata::image::{Image, Incarnation};
 use highwater_net::{CallError, Class, Incoming, Network};
 use highwater_store::error::StoreErrorCause;
@@ -670,20 +670,26 @@ impl Raft {
 
     /// Proposes a change. Exactly one event reports its outcome.
     pub fn propose(&self, proposal: ProposalId, entry: &Entry) {
-        let forever = entry.commands.iter().any(|command| matches!(command, Command::RegisterNode(_)));
-        self.propose_bytes(proposal, entry.encode().into(), forever);
+        self.propose_bytes(proposal, entry.encode().into(), Retries::of(entry));
     }
 
-    fn propose_bytes(&self, proposal: ProposalId, body: Bytes, forever: bool) {
+    /// Like [`Self::propose`], but a change that removes a node or gives up its disk succeeds only in a term that this
+    /// node leads now.
+    #[doc(hidden)]
+    pub fn propose_for_control(&self, proposal: ProposalId, entry: &Entry) {
+        self.propose_bytes(proposal, entry.encode().into(), Retries::for_control(entry));
+    }
+
+    fn propose_bytes(&self, proposal: ProposalId, body: Bytes, retries: Retries) {
         self.0.counters.count(|stats| stats.proposals += 1);
         if body.len() > ENTRY_BYTES_MAX {
             let reason = format!("a metadata change of {} bytes is too large, split the request", body.len());
             return self.fail(proposal, reason);
         }
-        if self.is_full() && !forever {
+        if self.is_full() && retries != Retries::Forever {
             return self.fail(proposal, "no space left for the metadata".into());
         }
-        let queued = QueuedProposal { proposal, body, forever, since: clock() };
+        let queued = QueuedProposal { proposal, body, retries, since: clock() };
         if self.0.proposal_queue.try_send(queued).is_err() {
             self.fail(
                 proposal,

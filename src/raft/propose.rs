@@ -7,6 +7,9 @@
 //!
 //! - An attempt may have reached a leader's log, so the proposal could still commit.
 //! - The proposal registers this node, which cannot serve until it is registered.
+//!
+//! The control core's proposal to remove a node or to give up its disk is sent only while this node leads, and in one
+//! term. It names only the node's id, which a new node may have by the time that a leader which was cut off comes back.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,6 +29,7 @@ use super::types::{Payload, Tag, node_id};
 use super::wire::{self, Propose, ProposeAnswer};
 use crate::network::AnyNetwork;
 use highwater_control::ProposalId;
+use highwater_metadata::command::{Command, Entry};
 use highwater_net::{CallError, Class};
 
 /// How long a proposal is retried while no leader accepts it.
@@ -39,13 +43,35 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before resending a proposal that the leader has confirmed, but that this node has not applied yet. A proposal
 /// is complete only when this node has applied it. Resending is safe, because duplicates are ignored.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+const DEPOSED: &str = "the metadata leader has just changed";
+
+/// For how long a proposal is sent again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Retries {
+    Usual,
+    /// Until a leader accepts it, however long that takes.
+    Forever,
+    /// Only in the current term, which this node must lead.
+    WithinTerm,
+}
+
+impl Retries {
+    pub fn of(entry: &Entry) -> Self {
+        let registers = entry.commands.iter().any(|command| matches!(command, Command::RegisterNode(_)));
+        if registers { Self::Forever } else { Self::Usual }
+    }
+
+    pub fn for_control(entry: &Entry) -> Self {
+        let ends_a_node = |it: &Command| matches!(it, Command::RemoveNode { .. } | Command::LoseDisk { .. });
+        if entry.commands.iter().any(ends_a_node) { Self::WithinTerm } else { Self::of(entry) }
+    }
+}
 
 /// A proposal queued behind the proposal in flight.
 pub(super) struct QueuedProposal {
     pub proposal: ProposalId,
     pub body: Bytes,
-    /// Whether the proposal is retried until a leader accepts it, however long that takes.
-    pub forever: bool,
+    pub retries: Retries,
     pub since: std::time::Instant,
 }
 
@@ -65,6 +91,8 @@ enum ProposeOutcome {
     Unknown,
     /// This attempt did not add the proposal to any node's log. The string says why.
     NotTaken(String),
+    /// Nothing was sent, because the proposal is bound to this term, which is over.
+    TermOver(u64),
 }
 
 impl Proposer {
@@ -81,6 +109,11 @@ impl Proposer {
         let payload = Payload::Entry { tag: Some(tag), body: queued.body };
         let until = Instant::now() + PROPOSAL_TIMEOUT;
         let (mut in_doubt, mut after_refusal) = (false, REFUSED_BACKOFF);
+        let (term, leader) = self.leadership();
+        let own_term = (queued.retries == Retries::WithinTerm).then_some(term);
+        if own_term.is_some() && leader != Some(self.node) {
+            return self.fail(DEPOSED.into()).await;
+        }
         for attempt in 0.. {
             if attempt > 0 {
                 self.counters.count(|stats| stats.proposals_repeated += 1);
@@ -88,7 +121,7 @@ impl Proposer {
             let attempt = tokio::select! {
                 biased;
                 () = self.shared.in_flight_applied.notified() => return,
-                attempt = self.attempt(&payload) => attempt,
+                attempt = self.attempt(&payload, own_term) => attempt,
             };
             let pause = match attempt {
                 ProposeOutcome::Applied => {
@@ -100,12 +133,14 @@ impl Proposer {
                     RETRY
                 }
                 ProposeOutcome::NotTaken(reason) => {
-                    if !in_doubt && !queued.forever && Instant::now() >= until {
+                    if !in_doubt && queued.retries != Retries::Forever && Instant::now() >= until {
                         return self.fail(reason).await;
                     }
                     let next = RETRY.min(after_refusal * 2);
                     std::mem::replace(&mut after_refusal, next)
                 }
+                ProposeOutcome::TermOver(term) if in_doubt && self.may_still_apply(term) => RETRY,
+                ProposeOutcome::TermOver(_) => return self.fail(DEPOSED.into()).await,
             };
             tokio::select! {
                 biased;
@@ -113,6 +148,20 @@ impl Proposer {
                 () = tokio::time::sleep(pause) => {}
             }
         }
+    }
+
+    /// Returns the current term, and its leader if that is known.
+    fn leadership(&self) -> (u64, Option<NodeId>) {
+        let metrics = self.group.metrics();
+        let metrics = metrics.borrow_watched();
+        (metrics.current_term, metrics.current_leader.and_then(node_id))
+    }
+
+    /// Whether the proposal in flight may yet succeed, if it was appended only in `term`. Terms never fall along a log.
+    fn may_still_apply(&self, term: u64) -> bool {
+        // A snapshot takes the proposal before it reports that.
+        self.shared.in_flight.borrow().is_none()
+            || self.shared.machine.borrow().applied.is_none_or(|id| id.leader_id.term <= term)
     }
 
     async fn fail(&self, reason: String) {
@@ -140,9 +189,12 @@ impl Proposer {
         }
     }
 
-    async fn attempt(&self, payload: &Payload) -> ProposeOutcome {
+    async fn attempt(&self, payload: &Payload, own_term: Option<u64>) -> ProposeOutcome {
         self.shared.wait_for_transfer().await;
-        let leader = self.group.metrics().borrow_watched().current_leader.and_then(node_id);
+        let (term, leader) = self.leadership();
+        if let Some(over) = own_term.filter(|own| *own != term) {
+            return ProposeOutcome::TermOver(over);
+        }
         let answer = match leader {
             None => return ProposeOutcome::NotTaken("no leader of the metadata is known".into()),
             Some(leader) if leader == self.node => match self.group.client_write(payload.clone()).await {

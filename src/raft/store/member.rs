@@ -20,6 +20,7 @@ use super::replica::{COMMANDS, ErasedMachine, ResultCallback, VersionedMachine};
 use super::{COMMAND_BYTES_MAX, StoreConfig};
 use crate::host::ThreadWorkers;
 use crate::owner::{OwnerEvent, RecoverableState as _, StateOwner, ToStore};
+use crate::propose::Retries;
 use crate::types::node_id;
 use crate::{AdminError, DiskId, EVENTS_MAX, REPLACED_BY_SNAPSHOT, Raft, RaftConfig, RaftError, Storage};
 use highwater_base::HostPort;
@@ -277,7 +278,7 @@ impl StoreMember {
         }
         self.in_flight = Some(in_flight);
         // One entry is in flight at a time, so its id says nothing.
-        raft.propose_bytes(ProposalId(0), envelope::seal(COMMANDS, &commands).into(), false);
+        raft.propose_bytes(ProposalId(0), envelope::seal(COMMANDS, &commands).into(), Retries::Usual);
     }
 
     fn on_report(&mut self, report: OwnerEvent) -> Result<()> {

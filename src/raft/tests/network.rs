@@ -14,6 +14,7 @@ use super::super::wire::ChunkAnswer::{Busy, Next, Working};
 use super::super::{SNAPSHOT_CHUNK, raft_id, wire};
 use super::world::{A, B, C, World, member, register, run, take_one};
 use highwater_control::ProposalId;
+use highwater_metadata::command::{Command, Entry};
 use highwater_net::Incoming;
 
 #[test]
@@ -38,6 +39,57 @@ fn three_nodes_founded_at_once_elect_one_leader_and_apply_the_same() {
             .await;
         let stats = world.raft(leader).stats();
         assert!(stats.forwarded >= 2 && !stats.proposal_nanos.is_empty() && stats.flushes > 0);
+        world.end().await;
+    });
+}
+
+#[test]
+fn a_deposed_leader_repeats_no_removal_of_a_node() {
+    let lose_disk = Command::LoseDisk { node: A, returns: false };
+    for command in [Command::RemoveNode { node: A, force: false }, lose_disk] {
+        run(async || {
+            let mut world = World::of_three(1).await;
+            let old = world.leader().await;
+            world.commit(old, &register()).await;
+            let others = world.others(old);
+            others.iter().for_each(|other| world.cut_both(old, *other));
+            let removal = world.give(old, &Entry { commands: vec![command.clone()] });
+            let usual = world.give(old, &take_one());
+            world.leader_of(&others).await;
+            world.heal_all();
+            world.until("the next proposal", |world| world.seen(old).committed.contains(&usual)).await;
+            assert_eq!(Vec::from_iter(world.seen(old).failed.iter().map(|(id, _)| *id)), [removal]);
+            // A request may have waited in the control core until now.
+            let follower = world.follower(world.leader().await);
+            let late = world.give(follower, &Entry { commands: vec![command.clone()] });
+            world
+                .until("its failure", |world| world.seen(follower).failed.iter().any(|(id, _)| *id == late))
+                .await;
+            world.same(1).await;
+            assert_eq!(world.seen(old).image.revision.0, 2, "{command:?} has reached the log");
+            world.end().await;
+        });
+    }
+}
+
+#[test]
+fn a_removal_succeeds_if_the_next_leader_has_it() {
+    run(async || {
+        let mut world = World::of_three(1).await;
+        let old = world.leader().await;
+        world.commit(old, &register()).await;
+        let others = world.others(old);
+        others.iter().for_each(|other| world.cut(*other, old));
+        let removal =
+            world.give(old, &Entry { commands: vec![Command::RemoveNode { node: A, force: false }] });
+        let last = world.raft(old).status().last_log;
+        let have_it = |world: &World| others.iter().all(|other| world.raft(*other).status().last_log > last);
+        world.until("the entry", have_it).await;
+        others.iter().for_each(|other| world.cut(old, *other));
+        world.leader_of(&others).await;
+        world.heal_all();
+        world.until("the removal", |world| world.seen(old).committed.contains(&removal)).await;
+        assert!(world.seen(old).failed.is_empty() && world.seen(old).image.nodes.is_empty());
         world.end().await;
     });
 }

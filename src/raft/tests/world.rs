@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::super::host::{Backend, File, Folder};
 use super::super::*;
-use highwater_metadata::command::RegisterNode;
+use highwater_metadata::command::{Command, RegisterNode};
 use highwater_net::{CallError, Class};
 use highwater_store::crash_disk::resize;
 
@@ -528,7 +528,7 @@ impl World {
         let state = self.nodes.get_mut(&node).unwrap();
         state.proposals += 1;
         let id = ProposalId(state.proposals);
-        state.raft.as_ref().expect("it runs").propose(id, entry);
+        state.raft.as_ref().expect("it runs").propose_for_control(id, entry);
         id
     }
 

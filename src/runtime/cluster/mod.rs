@@ -545,7 +545,7 @@ impl ClusterDriver {
     /// practice, because a node proposes only after it has learned of a leader.
     pub fn propose(&self, proposal: ProposalId, entry: &Entry) {
         match &self.state {
-            ClusterPhase::Running(running) => running.raft.propose(proposal, entry),
+            ClusterPhase::Running(running) => running.raft.propose_for_control(proposal, entry),
             _ => unreachable!("nobody leads a log that has not started"),
         }
     }

@@ -46,7 +46,7 @@ pub struct ControlHarness {
     /// A proposal is pending until the node learns its outcome.
     pub proposal: Option<ProposalId>,
     /// The latest term of the metadata log that the node has heard of.
-    term: u64,
+    pub term: u64,
     /// Registration epoch of the last incarnation that stopped cleanly. This survives a restart.
     clean: Option<RegistrationEpoch>,
 }

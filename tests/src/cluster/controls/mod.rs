@@ -125,6 +125,8 @@ pub enum SimClusterEvent {
     /// A proposal reaches the leader of the metadata log.
     Arrive {
         origin: EntryOrigin,
+        /// The term that its node knew when it proposed.
+        term: u64,
         entry: Entry,
     },
     /// A node's request for a lease reaches the leader of the metadata log.
@@ -205,8 +207,8 @@ impl ControlPlanes {
         match output {
             Output::Propose { proposal, entry } => {
                 images::check_proposed(&entry)?;
-                cx.later
-                    .push((soon, SimClusterEvent::Arrive { origin: (node, incarnation, proposal), entry }));
+                let (origin, term) = ((node, incarnation, proposal), self.members[node].host.term);
+                cx.later.push((soon, SimClusterEvent::Arrive { origin, term, entry }));
             }
             Output::ToShard { shard, message } => match message {
                 FromControl::Reply { conn, token, reply: Reply::NewProducerId(Err(_)) }

@@ -263,15 +263,19 @@ impl Plane<SimWire> for ControlPlanes {
             SimClusterEvent::Node(node, incarnation, event) => {
                 self.on_node_event(node, incarnation, event, cx)
             }
-            SimClusterEvent::Arrive { origin, entry } => {
+            SimClusterEvent::Arrive { origin, term, entry } => {
                 let (node, incarnation, proposal) = origin;
                 let Some(leader) = self.oracle.leader.filter(|&l| self.leader_is_well(l, cx)) else {
                     // The node's driver tries again until the log has a leader.
-                    cx.later.push((cx.now + self.patience, SimClusterEvent::Arrive { origin, entry }));
+                    cx.later.push((cx.now + self.patience, SimClusterEvent::Arrive { origin, term, entry }));
                     return Ok(());
                 };
                 let is_lost = node != leader && (!cx.net.is_open(node, controller) || cx.rng.chance(20));
-                if is_lost || self.admin_fault_strikes(40) {
+                // The driver sends these in no later term.
+                let ends_a_node =
+                    |it: &Command| matches!(it, Command::RemoveNode { .. } | Command::LoseDisk { .. });
+                let is_over = term != self.oracle.term && entry.commands.iter().any(ends_a_node);
+                if is_lost || is_over || self.admin_fault_strikes(40) {
                     cx.later.push((soon, to_host(node, incarnation, harness::HarnessEvent::Lost(proposal))));
                     return Ok(());
                 }

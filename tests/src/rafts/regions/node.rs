@@ -181,7 +181,7 @@ impl RegionNode {
         self.control.handle(self.now(), input);
         while let Some(output) = self.control.poll_output() {
             match output {
-                Output::Propose { proposal, entry } => self.raft.propose(proposal, &entry),
+                Output::Propose { proposal, entry } => self.raft.propose_for_control(proposal, &entry),
                 Output::ToShard { message: FromControl::Delta { revision, .. }, .. } => {
                     self.on_shard(ToControl::Applied { revision })
                 }
