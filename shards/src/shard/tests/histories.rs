@@ -78,6 +78,39 @@ fn a_batch_from_before_a_truncation_that_reaches_past_its_segment_is_not_taken_f
 }
 
 #[test]
+fn a_truncation_within_a_batch_from_before_another_leaves_no_gap() {
+    for restarts in [false, true] {
+        let mut world = World::new(RecordLocation::Segments, 1);
+        world.cut_off(A);
+        let long = (0..8).fold(BatchBuilder::new(), |batch, _| batch.record(1000, None, Some(b"old")));
+        world.produce(Acks::Leader, long.build()).unwrap();
+        world.verify(&[A]);
+        world.crash(&[A]);
+        let mut copies = world.files(A).clone();
+        copies.retain(|file, _| matches!(file, FileName::Segment(_)));
+        world.cut_off.clear();
+        world.write_numbered(1..4);
+        world.start_up(&[A]);
+        world.pass(SECOND);
+        world.lead(A);
+        world.pass(SECOND);
+        world.cut_off(A);
+        world.produce(Acks::Leader, keyed("<lost>")).unwrap();
+        world.verify(&[A]);
+        world.files(A).extend(copies);
+        world.cut_off.clear();
+        world.lead(B);
+        if restarts {
+            world.crash(&[A]);
+            world.start_up(&[A]);
+        }
+        world.pass(SECOND);
+        world.write_numbered(4..6);
+        world.assert_whole();
+    }
+}
+
+#[test]
 fn a_segment_from_before_a_truncation_is_sent_to_no_follower() {
     let (mut world, copies) = with_older_copies();
     world.lead(A);

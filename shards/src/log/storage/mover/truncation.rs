@@ -9,7 +9,7 @@ use crate::ids::Offset;
 use crate::log::disk::{DiskError, DiskOp, FileName, SegmentName};
 use crate::log::segment::format::{SEGMENT_HEADER_BYTES, Seed};
 use crate::log::segment::index::Index;
-use crate::log::segment::scan::{FrameCheckLevel, ScanResult, Scanner};
+use crate::log::segment::scan::{Frame, FrameCheckLevel, ScanResult, Scanner};
 use crate::log::storage::agenda::Agenda;
 use crate::log::storage::core::StorageCore;
 use crate::log::storage::damage::Damages;
@@ -81,9 +81,17 @@ impl Mover {
         };
         let position = scanner.position();
         let ends_between = is_there && seek_from + window.len() as u64 == position;
+        // A log is cut within a batch of records only if that goes as a whole. Any other is from before a truncation (rule
+        // R62), and stands where records belong.
+        let is_foreign = |frame: &Frame| {
+            (frame.base < end && frame.header.records > 0 && core.is_repair_enabled)
+                && (log.start < end && !core.logs.has_pending_truncation(slot, end))
+        };
         let point = match found {
             _ if is_misled => return seek_without_hint(core, slot),
-            ScanResult::Frame(frame) => CutPoint::Found(frame.position, frame.base.min(end)),
+            ScanResult::Frame(frame) if !is_foreign(&frame) => {
+                CutPoint::Found(frame.position, frame.base.min(end))
+            }
             ScanResult::Incomplete { need } if !is_cut_short => {
                 let LogTask::Seek(seek) = task_mut(core, slot) else { unreachable!("it was just seen") };
                 seek.reached = reached;
