@@ -112,7 +112,8 @@ pub(super) fn wanted(partition: &Partition, want: RangeRequest, batches: Vec<Byt
         let is_aborted = || partition.ledger().is_some_and(|ledger| ledger.aborted_of(&header).is_some());
         let may_be_aborted =
             header.transactional().is_some() && header.records > 0 && !header.attributes.is_control();
-        if base >= want.cleaned || !may_be_aborted {
+        // The log may start within the first batch, whose marker is later still.
+        if base.max(want.from) >= want.cleaned || !may_be_aborted {
             return Some(part);
         }
         if !is_aborted() {

@@ -394,6 +394,24 @@ fn a_batch_within_which_the_log_begins_is_repaired() {
 }
 
 #[test]
+fn an_aborted_batch_within_which_the_log_begins_is_repaired_with_its_records() {
+    let mut world = World::new(RecordLocation::Segments, 0);
+    world.rig(A).send_two(P, "gone", "aborted");
+    world.rig(A).end(P, Abort);
+    world.write_numbered(0..30);
+    world.delete_before(1);
+    world.verify(&ALL);
+    world.damage_segment(A, "aborted", InjectedDamage::Record);
+    world.verify(&[A]);
+    world.pass(5 * SECOND);
+    assert_eq!(world.repair_stats(A).repairs, 1);
+    world.lead(A);
+    let Answer::Read(Ok(out)) = world.ask(A, read(1, 0)) else { panic!("the log is not read") };
+    assert!(find(&out.records[0], "aborted").is_some());
+    world.assert_whole();
+}
+
+#[test]
 fn a_compacted_log_that_loses_only_its_checkpoint_is_whole() {
     for replicas in [&[A][..], &ALL] {
         let mut world = World::of(RecordLocation::Compacted, 0, replicas, |_| {});

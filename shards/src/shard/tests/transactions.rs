@@ -34,7 +34,11 @@ impl Rig {
     }
 
     fn offer(&mut self, producer: Producer, sequence: u32, record: &str) -> u64 {
-        let (deadline, records) = (self.now + Duration::from_secs(1), of(producer, sequence, record).build());
+        self.offer_batch(of(producer, sequence, record).build())
+    }
+
+    fn offer_batch(&mut self, records: Bytes) -> u64 {
+        let deadline = self.now + Duration::from_secs(1);
         let append = Box::new(Op::Append { acks: Acks::Leader, deadline, records });
         self.op(0, Op::InTransaction(TransactionClaim { id: "t".into(), adds: false }, append))
     }
@@ -50,6 +54,14 @@ impl Rig {
         self.handle(Input::Control(FromControl::Verified { numbers: numbers.clone(), verdict }));
         self.run_disk();
         numbers.len()
+    }
+
+    /// Sends a first batch of two records.
+    pub(super) fn send_two(&mut self, producer: Producer, first: &str, second: &str) {
+        let records = of(producer, 0, first).record(0, None, Some(second.as_bytes())).build();
+        let token = self.offer_batch(records);
+        self.verify(Ok(stamp(1, token)));
+        assert!(self.base(token).is_some());
     }
 
     pub(super) fn send(&mut self, producer: Producer, sequence: u32, record: &str) {
