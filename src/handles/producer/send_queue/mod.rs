@@ -458,9 +458,6 @@ impl PartitionSendQueue {
                 (sealed.stage, self.moved_at) = (Stage::Acknowledged, now);
                 self.commits_quickly = now < sealed.sealed_at + COMMIT_LATENCY_MIN;
                 (self.known_by, self.gap, self.last_error) = (Some((epoch, now)), None, None);
-                let until = self.throttled_until.max(now + appended.throttle);
-                self.throttled += until - self.throttled_until.max(now);
-                self.throttled_until = until;
                 if sealed.batch.ticket.interest.is_awaited() {
                     self.growth.end();
                 }
@@ -472,6 +469,7 @@ impl PartitionSendQueue {
                 self.buffered_bytes -= sealed.batch.buffered_bytes;
                 self.ended.freed_bytes += sealed.batch.buffered_bytes;
                 sealed.batch.ticket.end(Ok(appended.base_offset.0), &mut self.ended.woken);
+                self.on_pause(now, now + appended.throttle);
             }
             Err(error) => {
                 sealed.stage = Stage::Refused(error);
@@ -479,6 +477,12 @@ impl PartitionSendQueue {
             }
         }
         self.settle(now);
+    }
+
+    /// Notes that a quota holds the producer back from `now` to `until`.
+    pub fn on_pause(&mut self, now: Instant, until: Instant) {
+        self.throttled += until.since(self.throttled_until.max(now));
+        self.throttled_until = self.throttled_until.max(until);
     }
 
     /// Decides about refused batches, once all attempts are answered.

@@ -650,9 +650,8 @@ impl Sender {
         }
         state.take_ended(index);
         self.watch_spares(state, now);
+        state.share_pause(index, now);
         let (queue, timer) = &mut state.queues[index];
-        state.throttled += queue.throttled_until.since(state.throttled_until.max(now));
-        state.throttled_until = state.throttled_until.max(queue.throttled_until);
         if let Some(at) = queue.poll_timeout(now) {
             self.arm(timer, at, Due::Queue(index));
         }
@@ -762,6 +761,15 @@ impl Sender {
 }
 
 impl State {
+    /// A node pauses the whole connection, so a pause that one partition has heard of holds for all.
+    fn share_pause(&mut self, index: usize, now: Instant) {
+        let (from, until) = (self.throttled_until.max(now), self.queues[index].0.throttled_until);
+        if until > from {
+            (self.throttled, self.throttled_until) = (self.throttled + until.since(from), until);
+            self.queues.iter_mut().for_each(|(queue, _)| queue.on_pause(now, until));
+        }
+    }
+
     fn take_ended(&mut self, index: usize) {
         let queue = &mut self.queues[index].0;
         self.busy.set(index, !queue.is_idle());

@@ -67,3 +67,20 @@ fn a_flush_visits_only_the_partitions_that_have_records() {
         }
     });
 }
+
+#[test]
+fn a_pause_of_one_partition_puts_off_the_timeouts_of_the_others() {
+    with_producer("pause", |_, producer, sender| {
+        producer.try_enqueue(Record::new("x").partition(1)).unwrap();
+        let (now, day) = (sender.env.now(), Duration::from_secs(24 * 3600));
+        sender.with(|state| {
+            state.queues[0].0.on_pause(now, now + day);
+            sender.work(state, 0);
+            state.queues[1].0.on_timeout(now + day, "it is paused");
+            assert!(!state.queues[1].0.is_idle());
+            state.queues[1].0.on_timeout(now + 2 * day, "the pause is over");
+            assert!(state.queues[1].0.is_idle());
+            sender.work(state, 1);
+        });
+    });
+}
