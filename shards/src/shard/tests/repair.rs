@@ -409,6 +409,10 @@ fn an_aborted_batch_within_which_the_log_begins_is_repaired_with_its_records() {
     let Answer::Read(Ok(out)) = world.ask(A, read(1, 0)) else { panic!("the log is not read") };
     assert!(find(&out.records[0], "aborted").is_some());
     world.assert_whole();
+    world.crash(&[A]);
+    world.files(A).remove(&FileName::Checkpoint);
+    world.start_up(&[A]);
+    world.assert_whole();
 }
 
 #[test]

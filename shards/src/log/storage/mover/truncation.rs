@@ -84,8 +84,8 @@ impl Mover {
         // A log is cut within a batch of records only if that goes as a whole. Any other is from before a truncation (rule
         // R62), and stands where records belong.
         let is_foreign = |frame: &Frame| {
-            (frame.base < end && frame.header.records > 0 && core.is_repair_enabled)
-                && (log.start < end && !core.logs.has_pending_truncation(slot, end))
+            let goes = end <= log.start || core.logs.has_pending_truncation(slot, frame.base.plus(1));
+            frame.base < end && frame.header.records > 0 && !goes && core.is_repair_enabled
         };
         let point = match found {
             _ if is_misled => return seek_without_hint(core, slot),

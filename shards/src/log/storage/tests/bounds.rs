@@ -1,4 +1,4 @@
-//! Tests of reads and searches whose bound lies within a batch of a sound log. None may take that batch for damage.
+//! Tests of bounds that lie within a batch. No read or search may take that batch for damage, but a truncation must.
 
 use super::rig::{Rig, partition, small_config};
 use crate::batch::BatchBuilder;
@@ -46,4 +46,15 @@ fn a_read_of_deleted_records_finds_nothing_if_the_log_was_emptied_within_their_b
     assert!(matches!(rig.storage.read(rig.now, slot, wanted, TICKET), ReadLookup::Later));
     rig.rest();
     assert!(rig.reads[&TICKET].is_empty());
+}
+
+#[test]
+fn truncations_within_a_batch_report_damage_unless_the_last_takes_all_of_it() {
+    for (ends, is_damaged) in [(&[5][..], true), (&[5, 4], true), (&[5, 3], false)] {
+        let (mut rig, slot) = two_segments();
+        rig.storage.core.is_repair_enabled = true;
+        ends.iter().for_each(|end| rig.truncate(0, Offset(*end)));
+        rig.rest();
+        assert_eq!(rig.storage.damage(slot).is_some(), is_damaged, "{ends:?}");
+    }
 }
