@@ -46,22 +46,28 @@ fn a_segment_from_before_a_truncation_is_served_to_no_consumer() {
     }
 }
 
+/// Returns a cluster that ends at `committed`, and copies of A's segments from when they had a batch of `records` at offset 1.
+fn with_a_truncated_batch(records: u32, committed: u64) -> (World, Files) {
+    let mut world = World::new(RecordLocation::Segments, 1);
+    world.cut_off(A);
+    let long = (0..records).fold(BatchBuilder::new(), |batch, _| batch.record(1000, None, Some(b"old")));
+    world.produce(Acks::Leader, long.build()).unwrap();
+    world.verify(&[A]);
+    world.crash(&[A]);
+    let mut copies = world.files(A).clone();
+    copies.retain(|file, _| matches!(file, FileName::Segment(_)));
+    world.cut_off.clear();
+    world.write_numbered(1..committed);
+    world.start_up(&[A]);
+    world.pass(SECOND);
+    (world, copies)
+}
+
 #[test]
 fn a_batch_from_before_a_truncation_that_reaches_past_its_segment_is_not_taken_for_a_gap() {
     // The read ends where memory begins, or before that in a later segment.
     for (committed, has_uncommitted) in [(4, false), (20, true)] {
-        let mut world = World::new(RecordLocation::Segments, 1);
-        world.cut_off(A);
-        let long = (0..30).fold(BatchBuilder::new(), |batch, _| batch.record(1000, None, Some(b"old")));
-        world.produce(Acks::Leader, long.build()).unwrap();
-        world.verify(&[A]);
-        world.crash(&[A]);
-        let mut copies = world.files(A).clone();
-        copies.retain(|file, _| matches!(file, FileName::Segment(_)));
-        world.cut_off.clear();
-        world.write_numbered(1..committed);
-        world.start_up(&[A]);
-        world.pass(SECOND);
+        let (mut world, copies) = with_a_truncated_batch(30, committed);
         world.verify(&ALL);
         world.lead(A);
         if has_uncommitted {
@@ -80,18 +86,7 @@ fn a_batch_from_before_a_truncation_that_reaches_past_its_segment_is_not_taken_f
 #[test]
 fn a_truncation_within_a_batch_from_before_another_leaves_no_gap() {
     for restarts in [false, true] {
-        let mut world = World::new(RecordLocation::Segments, 1);
-        world.cut_off(A);
-        let long = (0..8).fold(BatchBuilder::new(), |batch, _| batch.record(1000, None, Some(b"old")));
-        world.produce(Acks::Leader, long.build()).unwrap();
-        world.verify(&[A]);
-        world.crash(&[A]);
-        let mut copies = world.files(A).clone();
-        copies.retain(|file, _| matches!(file, FileName::Segment(_)));
-        world.cut_off.clear();
-        world.write_numbered(1..4);
-        world.start_up(&[A]);
-        world.pass(SECOND);
+        let (mut world, copies) = with_a_truncated_batch(8, 4);
         world.lead(A);
         world.pass(SECOND);
         world.cut_off(A);
