@@ -12,6 +12,7 @@
 //! - To prevent starvation, an occasional send ignores the in-flight limit.
 //! - The limit rises while a follower's lag does not shrink, at the cost of produce latency (see [`urgency`]).
 
+mod in_flight;
 mod offsets;
 mod sending;
 mod silence;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use litemap::LiteMap;
 
+use self::in_flight::CatchUpInFlight;
 use self::silence::StreamSilence;
 use self::throttle::CatchUpRates;
 use self::urgency::CatchUpUrgency;
@@ -122,9 +124,7 @@ struct FollowerSubscription {
     sent_ends: ReadEnds,
     /// Whether a send for this subscription is already pending: queued, throttled, or waiting for a segment read.
     is_busy: bool,
-    /// The unacknowledged bytes sent while the follower was outside the ISR, and the offset at which they end. The byte
-    /// count resets only when the follower acknowledges that offset.
-    catch_up_in_flight: (usize, Offset),
+    catch_up_in_flight: CatchUpInFlight,
     urgency: CatchUpUrgency,
     /// What the follower last said of its log, or `None` if its release says nothing.
     log_info: Option<ReplicaLogInfo>,
@@ -153,7 +153,7 @@ impl OutboundStream {
 
     /// Ends all subscriptions, and returns the `Slot` that identifies each subscribed partition in this shard.
     fn leave(&mut self) -> Vec<Slot> {
-        let in_flight: usize = self.subs.values().map(|sub| sub.catch_up_in_flight.0).sum();
+        let in_flight: usize = self.subs.values().map(|sub| sub.catch_up_in_flight.bytes()).sum();
         assert_eq!(in_flight, self.catch_up_bytes_in_flight, "each byte in flight belongs to a subscription");
         self.ready.clear();
         self.behind.clear();
@@ -168,20 +168,12 @@ impl OutboundStream {
         let sub = self.subs.remove(&handle)?;
         self.silence.on_unsubscribed();
         assert!(
-            sub.catch_up_in_flight.0 <= self.catch_up_bytes_in_flight,
+            sub.catch_up_in_flight.bytes() <= self.catch_up_bytes_in_flight,
             "the stream counts these bytes too"
         );
-        self.catch_up_bytes_in_flight -= sub.catch_up_in_flight.0;
+        self.catch_up_bytes_in_flight -= sub.catch_up_in_flight.bytes();
         self.latency_sample = self.latency_sample.filter(|(latency_sample, ..)| *latency_sample != handle);
         Some(sub)
-    }
-
-    /// Stops counting a subscription's catch-up bytes as in flight. Call this once the follower has acknowledged them
-    /// all.
-    fn release_catch_up_bytes(&mut self, handle: Handle) {
-        if let Some(sub) = self.subs.get_mut(&handle) {
-            self.catch_up_bytes_in_flight -= std::mem::take(&mut sub.catch_up_in_flight.0);
-        }
     }
 
     /// Returns the next subscription to serve, with a flag that is `true` if its follower is outside the ISR. In-sync
@@ -376,7 +368,7 @@ impl Leading {
                     acked: None,
                     sent_ends: ends,
                     is_busy: recopies,
-                    catch_up_in_flight: (0, next),
+                    catch_up_in_flight: CatchUpInFlight::default(),
                     urgency: CatchUpUrgency::default(),
                     log_info,
                     is_held: false,
@@ -468,7 +460,6 @@ impl Leading {
             return Err(StreamError::Impossible("an acknowledgement of records that were not sent"));
         }
         (sub.acked, out.silence) = (Some(ack.log_end), StreamSilence::since(core.now));
-        let sub = *sub;
         let ends = Ends { log: ack.log_end, flushed: ack.flushed_end };
         let partition = &mut replicas.partitions[sub.slot];
         partition.on_follower_progress(core.now, node, registration, ends, ack.log_start);
@@ -483,9 +474,9 @@ impl Leading {
         {
             self.ack_latencies.entry(node).or_default().record(core.now - sent);
         }
-        let (bytes, end) = sub.catch_up_in_flight;
-        if bytes > 0 && end <= safe {
-            out.release_catch_up_bytes(ack.handle);
+        let released = sub.catch_up_in_flight.on_acked(safe);
+        if released > 0 {
+            out.catch_up_bytes_in_flight -= released;
             core.streams.activate(conn);
         }
         Ok(Some(FollowerProgress { slot: sub.slot, may_change_isr: !is_in_sync || owes_confirmation }))

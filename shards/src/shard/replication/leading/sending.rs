@@ -262,7 +262,8 @@ impl Leading {
         out.bytes_sent += bytes as u64;
         stats.bytes_out += bytes as u64;
         if catches_up {
-            sub.catch_up_in_flight = (sub.catch_up_in_flight.0 + bytes, next);
+            let limit = sub.urgency.scale(core.config.catch_up_in_flight_max);
+            sub.catch_up_in_flight.on_sent(bytes, next, out.catch_up_bytes_in_flight >= limit);
             if next >= partition.log_end() {
                 sub.urgency.reached_end();
             }
