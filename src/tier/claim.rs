@@ -81,7 +81,8 @@ pub(crate) fn refusal(image: &Image, claims: &[PrefixClaim], owner: &str) -> Fau
         "that cluster has taken this one's place; move the clients there, and copy the records that only this one has \
          before you stop it"
     } else if has_history(image) {
-        "this cluster has restored it read-only, and keeps new records on its disks"
+        "this cluster has restored it read-only or only in part, and keeps new records on its disks; if the restore was \
+         cut short, run `highwater restore bucket` again"
     } else {
         "give this cluster a prefix of its own, or, if the other is gone, take its place with `highwater restore bucket`"
     };

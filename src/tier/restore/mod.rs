@@ -191,7 +191,7 @@ impl<W: World> Tier<W> {
         }
         if !plan.has_room() {
             let words = "the bucket names an offset, an epoch or an id that no cluster reaches, so an object or the manifest \
-                         is damaged: put back sound copies, or take an older manifest with --ago";
+                         is damaged: put back sound copies; --ago helps only if it is the manifest";
             return Err(Fault::Other(words.into()));
         }
         plan.topics.iter().try_for_each(|topic| check_existing_topic(topic, &self.world.image()))?;
