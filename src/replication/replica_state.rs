@@ -107,7 +107,7 @@ impl StandaloneReplicaState {
             leading.proposed = None;
         }
         *old = new;
-        self.advance();
+        self.advance(now);
         false
     }
 
@@ -124,7 +124,7 @@ impl StandaloneReplicaState {
     pub fn on_end(&mut self, now: Instant, end: u64) {
         self.progress.end = end;
         self.leading.iter_mut().for_each(|leading| leading.in_sync.on_local(now, ends(end)));
-        self.advance();
+        self.advance(now);
     }
 
     /// Notes that a follower's log equals this one up to `end`.
@@ -134,7 +134,7 @@ impl StandaloneReplicaState {
             in_sync.on_subscribed(follower, FIXED_REGISTRATION, Offset(end));
         }
         in_sync.on_progress(now, follower, FIXED_REGISTRATION, ends(end), Offset::ZERO);
-        self.advance();
+        self.advance(now);
     }
 
     /// Takes the leader's high watermark, once this log is known to match the leader's.
@@ -143,8 +143,11 @@ impl StandaloneReplicaState {
             self.progress.high_watermark.max(high_watermark.min(self.progress.end));
     }
 
-    fn advance(&mut self) {
-        let leading = self.leading.as_ref().filter(|_| self.has_enough_replicas());
+    fn advance(&mut self, now: Instant) {
+        let Some(StandaloneLeaderState { in_sync, .. }) = &mut self.leading else { return };
+        in_sync.end_hold(now);
+        let may_commit = in_sync.held_for().is_none() && self.has_enough_replicas();
+        let leading = self.leading.as_ref().filter(|_| may_commit);
         if let Some(common) = leading.and_then(|leading| leading.in_sync.common_end(Durability::Fsync)) {
             self.advance_high_watermark(common.0);
         }
@@ -172,6 +175,31 @@ impl StandaloneReplicaState {
             leading.proposed =
                 Some(Assignment { version: assignment.version + 1, isr, ..assignment.clone() });
         }
-        leading.proposed.clone()
+        // Under steady appends, a follower reaches the high watermark only if that waits for it (rule R77).
+        for &follower in &assignment.replicas {
+            leading.in_sync.hold_for(now, follower);
+        }
+        let proposed = leading.proposed.clone();
+        self.advance(now);
+        proposed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_that_is_always_one_fetch_behind_enters_the_isr() {
+        let (leader, follower) = (NodeId(1), NodeId(2));
+        let alone = Assignment::new(vec![leader, follower], 1).without(follower).unwrap();
+        let mut state = StandaloneReplicaState::new(Instant::ZERO, leader, alone, 1, 1);
+        let entered = (1..20).find(|&end| {
+            let now = Instant::ZERO + Duration::from_millis(100 * end);
+            state.on_fetch(now, follower, end);
+            state.on_end(now, end + 1);
+            state.proposal(now, Duration::from_secs(10)).is_some_and(|proposed| proposed.isr.len() == 2)
+        });
+        assert_eq!(entered, Some(state.progress.high_watermark));
     }
 }

@@ -184,6 +184,21 @@ impl Partition {
         })
     }
 
+    /// Notes that `node` has been sent the records below `end`. Returns whether the high watermark is now held for it
+    /// (rule R77). The caller must then call [`Self::end_hold`] from time to time.
+    pub(crate) fn on_catch_up_sent(&mut self, now: Instant, node: NodeId, end: Offset) -> bool {
+        let PartitionRole::Leader(leader) = &mut self.role else { return false };
+        end >= self.high_watermark && leader.in_sync.hold_for(now, node)
+    }
+
+    /// Lets the high watermark move again if its hold is over, and returns the follower that it was held for.
+    pub(crate) fn end_hold(&mut self, now: Instant) -> Option<NodeId> {
+        let PartitionRole::Leader(leader) = &mut self.role else { return None };
+        let node = leader.in_sync.end_hold(now)?;
+        self.advance_high_watermark();
+        Some(node)
+    }
+
     /// Sets the followers whose disks stand still. Returns those that the next ISR proposal leaves out for that.
     pub(crate) fn set_stalled(&mut self, is_stalled: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let PartitionRole::Leader(leader) = &mut self.role else { return Vec::new() };
@@ -260,10 +275,10 @@ impl Partition {
 
     /// Advances the high watermark to the smallest log end among the in-sync replicas (rule R11), or among a quorum of
     /// them (rule R45). The high watermark never decreases, and does not move while the ISR is smaller than the
-    /// configured minimum.
+    /// configured minimum, or while it is held (rule R77).
     pub(super) fn advance_high_watermark(&mut self) {
         let PartitionRole::Leader(leader) = &self.role else { return };
-        if !leader.in_sync.has_quorum(self.config.isr_min) {
+        if leader.in_sync.held_for().is_some() || !leader.in_sync.has_quorum(self.config.isr_min) {
             return;
         }
         let has_joined = |end: &Offset| match leader.join {

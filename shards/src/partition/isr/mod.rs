@@ -51,10 +51,12 @@
 //! and the proposed ISR (KIP-497). So a joining replica counts as soon as the proposal is made, and a leaving replica
 //! counts until the change is committed.
 
+mod entry;
 mod quorum;
 
 use std::time::Duration;
 
+use self::entry::{EntryHold, HoldBackoff};
 #[doc(hidden)]
 pub use self::{EntryThreshold as Bar, NodeStatus as Standing};
 use crate::ids::{NodeId, Offset, PartitionEpoch, RegistrationEpoch};
@@ -124,6 +126,7 @@ pub struct InSync {
     pub(super) log_start: Offset,
     /// The followers that the next proposal leaves out, because their disks stand still or are full.
     pub(super) stalled: Vec<NodeId>,
+    hold: Option<EntryHold>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -142,10 +145,15 @@ struct ReplicaProgress {
     registration: Option<RegistrationEpoch>,
     /// When the replica was last caught up to the leader's log end; `None` if never in this leader epoch.
     caught_up: Option<Instant>,
-    /// The time of the replica's last acknowledgement, and the leader's log end offset at that time.
+    /// The time of an earlier acknowledgement, and the leader's log end offset at that time. It stays until the replica
+    /// reaches that offset, since a far replica acknowledges many times in a round trip.
     heard: Option<(Instant, Offset)>,
     /// When the replica last acknowledged further records, since it has subscribed or left the ISR.
     advanced: Option<Instant>,
+    /// Whether it met the conditions of rule R7 at the last check, apart from the offsets that move: the high watermark
+    /// and the log start.
+    is_ready: bool,
+    holds: HoldBackoff,
 }
 
 impl ReplicaProgress {
@@ -195,6 +203,8 @@ impl InSync {
                 caught_up: in_sync.then_some(now),
                 heard: None,
                 advanced: None,
+                is_ready: false,
+                holds: HoldBackoff::default(),
             }
         };
         let replicas = replicas.iter().map(replica).collect();
@@ -205,6 +215,7 @@ impl InSync {
             wait_until: Instant::ZERO,
             log_start: Offset::ZERO,
             stalled: Vec::new(),
+            hold: None,
         }
     }
 
@@ -229,7 +240,8 @@ impl InSync {
             };
             let proposed = if self.isr_proposal.is_some() { known.proposed } else { replica.in_sync };
             let advanced = known.advanced.filter(|_| !known.in_sync);
-            *replica = ReplicaProgress { in_sync: replica.in_sync, proposed, advanced, ..*known };
+            let holds = if replica.in_sync { HoldBackoff::default() } else { known.holds };
+            *replica = ReplicaProgress { in_sync: replica.in_sync, proposed, advanced, holds, ..*known };
         }
         self.replicas = next.replicas;
         ended
@@ -316,9 +328,10 @@ impl InSync {
         replica.log_start = replica.log_start.max(log_start);
         if ends.log >= log_end {
             replica.caught_up = Some(now);
-        } else if let Some((at, end_then)) = replica.heard
-            && ends.log >= end_then
-        {
+        } else if let Some((at, end_then)) = replica.heard {
+            if ends.log < end_then {
+                return;
+            }
             replica.caught_up = replica.caught_up.max(Some(at));
         }
         replica.heard = Some((now, log_end));
@@ -424,18 +437,22 @@ impl InSync {
             return None;
         }
         let this = self.this;
+        for r in self.replicas.iter_mut().filter(|r| !r.in_sync) {
+            let reached = r.ends.of(threshold.durability);
+            r.is_ready = r.registration.is_some()
+                && reached >= threshold.epoch_start
+                && r.is_receiving(now, threshold.log_end)
+                && node_status(r.node)
+                    .is_some_and(|node| node.eligible && Some(node.epoch) == r.registration);
+        }
         let stays = |r: &ReplicaProgress| {
             let keeps_up = lag_max.is_none_or(|lag_max| r.is_caught_up(now, threshold.log_end, lag_max));
             r.node == this || (keeps_up && !self.stalled.contains(&r.node))
         };
         let enters = |r: &ReplicaProgress| {
-            let reached = r.ends.of(threshold.durability);
-            reached >= threshold.high_watermark
-                && reached >= threshold.epoch_start
+            r.is_ready
+                && r.ends.of(threshold.durability) >= threshold.high_watermark
                 && r.log_start >= self.log_start
-                && r.is_receiving(now, threshold.log_end)
-                && r.registration.is_some()
-                && node_status(r.node).is_some_and(|node| node.eligible && Some(node.epoch) == r.registration)
         };
         let proposed = |r: &ReplicaProgress| if r.in_sync { stays(r) } else { enters(r) };
         let confirms = quorum.is_some_and(|(quorum, isr_min)| self.owes_confirmation(quorum, isr_min));

@@ -13,7 +13,6 @@ use crate::mail::{IsrChange, IsrRefusal};
 use crate::partition::isr::{FollowerLag, NodeStatus, PROPOSAL_BACKOFF};
 use crate::shard::io::ReplicationOutput;
 use crate::shard::replicas::Replicas;
-use crate::time::Instant;
 
 /// Describes an ISR proposal in words for a log message: who enters and who leaves, why, and the new ISR. Returns
 /// `None` if the ISR stays as it is.
@@ -114,6 +113,7 @@ impl IsrProposals {
             }
             self.unsent.push(change);
         }
+        check_hold(core, replicas, slot);
     }
 
     /// Discards follower progress that was reported by an earlier incarnation of a node. Then checks whether followers
@@ -151,9 +151,30 @@ impl IsrProposals {
             }
         }
         if any {
-            core.timers.set(ReplicationTimer::Lag, next_lag_check(core));
+            arm_lag_check(core);
         }
     }
+}
+
+/// Ends a hold of the high watermark that is over, or else arranges the next check (rule R77).
+fn check_hold(core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) {
+    let partition = &mut replicas.partitions[slot];
+    let ended = partition.end_hold(core.now);
+    let (id, Some(in_sync)) = (partition.id, partition.in_sync()) else { return };
+    if in_sync.held_for().is_some() {
+        check_soon(core);
+    }
+    let Some(node) = ended else { return };
+    if !in_sync.counts(node) {
+        let name = replicas.named(id);
+        core.log_event(
+            LogLineKind::HeldInVain,
+            format_args!(
+                "{name}: commits waited in vain for node {node} to enter the ISR; check its link and its disk"
+            ),
+        );
+    }
+    replicas.answer_committed(slot);
 }
 
 /// Drops an ISR proposal that was refused and is certain never to commit (rule R10 in the crate's README).
@@ -178,7 +199,7 @@ pub(super) fn on_isr_refused(
         partition.on_isr_refused(core.now, partition_epoch);
         // Commits may wait for the confirmation.
         if partition.owes_confirmation() {
-            core.timers.set_at_latest(ReplicationTimer::Lag, core.now + PROPOSAL_BACKOFF);
+            check_soon(core);
         }
         replicas.answer_committed(slot);
     }
@@ -186,11 +207,12 @@ pub(super) fn on_isr_refused(
 
 /// Starts the periodic check for lagging followers, unless it is running already.
 pub(super) fn arm_lag_check(core: &mut ReplicationCore) {
-    core.timers.set_at_latest(ReplicationTimer::Lag, next_lag_check(core));
+    core.timers.set_at_latest(ReplicationTimer::Lag, core.now + core.config.lag_max / 2);
 }
 
-fn next_lag_check(core: &ReplicationCore) -> Instant {
-    core.now + core.config.lag_max / 2
+/// Brings the next check forward, because commits wait for it.
+pub(super) fn check_soon(core: &mut ReplicationCore) {
+    core.timers.set_at_latest(ReplicationTimer::Lag, core.now + PROPOSAL_BACKOFF);
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ const LINES_MAX: u64 = 5;
 pub(super) enum LogLineKind {
     IsrProposed,
     IsrRefused,
+    HeldInVain,
     FollowerDiverged,
     Truncated,
     Emptied,
@@ -37,6 +38,7 @@ impl LogLineKind {
         match self {
             Self::IsrProposed => "proposed ISR changes",
             Self::IsrRefused => "refused ISR changes",
+            Self::HeldInVain => "commits that waited in vain for a follower to enter the ISR",
             Self::FollowerDiverged => "followers' logs that diverge",
             Self::Truncated => "logs truncated where the leader's log diverges",
             Self::Emptied => "logs restarted where the leader's log begins",

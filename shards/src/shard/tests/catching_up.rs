@@ -261,35 +261,6 @@ fn who_does_not_come_closer_gets_more_until_it_does() {
 }
 
 #[test]
-fn a_far_follower_gains_on_producers_that_outrun_its_occasional_turns() {
-    let config = ReplicationConfig { catch_up_in_flight_max: 8000, turn_bytes: 8000, ..Default::default() };
-    for round_trip in [100, 200].map(Duration::from_millis) {
-        let mut cluster = Cluster::with(config.clone(), u64::MAX);
-        cluster.fence(C);
-        cluster.assign(0, A, 1, &[A, B], quorum(2));
-        cluster.settle();
-        cluster.held = [(C, A)].into();
-        append_many(&mut cluster, 0, 200, 1000);
-        let mut under_way = std::collections::VecDeque::new();
-        while cluster.ends(A, 0).2 - cluster.ends(C, 0).2 > 20 {
-            assert!(cluster.ends(A, 0).2 < 3200, "{round_trip:?}: C has {:?} after 15 s", cluster.ends(C, 0));
-            // That is 200 kB/s, while a turn each 50 ms brings 160 kB/s at most.
-            append_many(&mut cluster, 0, 2, 1000);
-            let now = cluster.now();
-            for (&conn, wire) in cluster.wires.iter_mut().filter(|(_, wire)| wire.dialer.0 == C) {
-                under_way.extend(wire.queues[1].drain(..).map(|frame| (now + round_trip, conn, frame)));
-            }
-            cluster.at(now + Duration::from_millis(10));
-            while under_way.front().is_some_and(|(due, ..)| *due <= cluster.now()) {
-                let (_, conn, frame) = under_way.pop_front().unwrap();
-                cluster.rig(A).handle(Input::Peer(PeerInput::Frame { conn, frame }));
-            }
-            cluster.run();
-        }
-    }
-}
-
-#[test]
 fn r24_followers_begin_their_logs_where_the_leader_does() {
     let mut cluster = Cluster::new();
     cluster.assign(0, A, 1, &[A, B, C], quorum(2));

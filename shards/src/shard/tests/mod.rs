@@ -7,6 +7,7 @@ mod comparing;
 mod damage;
 mod drains;
 mod elections;
+mod far;
 mod floor;
 mod full_journal;
 mod handoffs;

@@ -13,6 +13,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import threading
 import time
 
 from harness.far_network import FarNetwork
@@ -66,6 +67,33 @@ def regions(fleet, seconds):
 def regions_quic(fleet, seconds):
     assert sum(fleet.metric(n, "peer_connections_quic") for n in fleet.nodes) > 0
     return regions(fleet, seconds)
+
+
+def one_far_node(fleet, _seconds):
+    """Records never pause. The far node stays in sync for twice the longest lag, and returns after a restart."""
+    fleet.network.shape(3, round_trip_ms=100)
+    # With idempotence, the producer would wait for the far node after five requests.
+    producer, name = fleet.producer({"linger.ms": 0, "enable.idempotence": False}), "t:0"
+    isr = lambda: fleet.partitions(name)[name]["in_sync"]
+    stop = threading.Event()
+
+    def produce():
+        while not stop.wait(0.002):
+            producer.produce("t", b"steady", partition=0)
+            producer.poll(0)
+
+    writer = threading.Thread(target=produce)
+    writer.start()
+    try:
+        stop.wait(20)
+        assert not logged(fleet, "lagged"), "a follower that keeps up has left the ISR"
+        fleet.kill(3)
+        fleet.until("the far node to leave the ISR", lambda: 3 not in isr())
+        fleet.start(3)
+        fleet.until("the far node to return", lambda: 3 in isr())
+    finally:
+        stop.set()
+        writer.join()
 
 
 def narrow(fleet, _seconds):
@@ -154,7 +182,10 @@ def empty_seed(fleet, _seconds):
         assert look()[0] == before[0], "it has founded a second cluster"
 
 
-CASES = {case.__name__: case for case in (regions, regions_quic, narrow, too_far, large_packets_vanish, keepalive, empty_seed)}
+CASES = {
+    case.__name__: case
+    for case in (regions, regions_quic, one_far_node, narrow, too_far, large_packets_vanish, keepalive, empty_seed)
+}
 
 
 def run(name, binary, network, seconds):
