@@ -13,6 +13,7 @@ use super::timer::ReplicationTimer;
 use crate::ids::{ConnId, ShardId};
 use crate::log::Slot;
 use crate::log::journal::Marker;
+use crate::partition::isr::PROPOSAL_BACKOFF;
 use crate::repair::{Handover, PeerCapabilities};
 use crate::shard::ReplicationConfig;
 use crate::shard::io::ReplicationOutput;
@@ -87,6 +88,11 @@ impl ReplicationCore {
         if conn != by {
             self.refuse(conn, handle, Refusal::Moved { shard: replicas.shard });
         }
+    }
+
+    /// Brings the next check of all ISRs forward, because commits wait for it.
+    pub fn check_isrs_soon(&mut self) {
+        self.timers.set_at_latest(ReplicationTimer::Lag, self.now + PROPOSAL_BACKOFF);
     }
 
     pub fn request_handover(&mut self, handover: Handover) {

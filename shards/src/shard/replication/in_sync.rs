@@ -10,7 +10,7 @@ use super::timer::ReplicationTimer;
 use crate::ids::{NodeId, PartitionEpoch, PartitionId};
 use crate::log::Slot;
 use crate::mail::{IsrChange, IsrRefusal};
-use crate::partition::isr::{FollowerLag, NodeStatus, PROPOSAL_BACKOFF};
+use crate::partition::isr::{FollowerLag, NodeStatus};
 use crate::shard::io::ReplicationOutput;
 use crate::shard::replicas::Replicas;
 
@@ -162,7 +162,7 @@ fn check_hold(core: &mut ReplicationCore, replicas: &mut Replicas, slot: Slot) {
     let ended = partition.end_hold(core.now);
     let (id, Some(in_sync)) = (partition.id, partition.in_sync()) else { return };
     if in_sync.held_for().is_some() {
-        check_soon(core);
+        core.check_isrs_soon();
     }
     let Some(node) = ended else { return };
     if !in_sync.counts(node) {
@@ -199,7 +199,7 @@ pub(super) fn on_isr_refused(
         partition.on_isr_refused(core.now, partition_epoch);
         // Commits may wait for the confirmation.
         if partition.owes_confirmation() {
-            check_soon(core);
+            core.check_isrs_soon();
         }
         replicas.answer_committed(slot);
     }
@@ -208,11 +208,6 @@ pub(super) fn on_isr_refused(
 /// Starts the periodic check for lagging followers, unless it is running already.
 pub(super) fn arm_lag_check(core: &mut ReplicationCore) {
     core.timers.set_at_latest(ReplicationTimer::Lag, core.now + core.config.lag_max / 2);
-}
-
-/// Brings the next check forward, because commits wait for it.
-pub(super) fn check_soon(core: &mut ReplicationCore) {
-    core.timers.set_at_latest(ReplicationTimer::Lag, core.now + PROPOSAL_BACKOFF);
 }
 
 #[cfg(test)]

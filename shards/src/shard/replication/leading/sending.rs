@@ -5,7 +5,6 @@ use bytes::Bytes;
 use super::super::core::ReplicationCore;
 use super::super::fill::without_gaps;
 use super::super::floor_reports::REPORT_EVERY;
-use super::super::in_sync::check_soon;
 use super::super::timer::ReplicationTimer;
 use super::throttle::Allowance;
 use super::urgency::CatchUpUrgency;
@@ -285,7 +284,7 @@ impl Leading {
             core.streams.flush(&mut core.outputs, conn);
         }
         if catches_up && replicas.partitions[sub.slot].on_catch_up_sent(core.now, node, next) {
-            check_soon(core);
+            core.check_isrs_soon();
         }
     }
 
