@@ -72,6 +72,8 @@ pub struct DiskFaults {
     pub fail_next_read: bool,
     /// Whether that read fails for lack of memory, which says nothing about the bytes.
     pub spares_bytes: bool,
+    /// Like `spares_bytes`, but only for the checkpoint and the journal.
+    pub spares_state: bool,
     /// Factor by which every operation takes longer; 0 and 1 mean the usual time.
     pub slow: u32,
 }
@@ -553,7 +555,7 @@ impl SimDisk {
                 DiskEvent::Synced { op, result }
             }
             SimDiskOp::ReadJournal { file, position, len } => {
-                let result = self.read_works().and_then(|()| match self.journals.get(&file) {
+                let result = self.state_read_works().and_then(|()| match self.journals.get(&file) {
                     Some(f) => Ok(f.borrow().read(position, len)),
                     None => Err(DiskError::Missing),
                 });
@@ -606,7 +608,7 @@ impl SimDisk {
                 DiskEvent::Done { op, result }
             }
             SimDiskOp::Load => {
-                let result = self.read_works().map(|()| self.checkpoint.clone());
+                let result = self.state_read_works().map(|()| self.checkpoint.clone());
                 DiskEvent::Loaded { op, result }
             }
             SimDiskOp::Remove { file } => {
@@ -658,6 +660,10 @@ impl SimDisk {
         works(&mut self.faults.fail_next_read)
             .inspect_err(|_| self.counts.disk_ops_failed += 1)
             .map_err(|error| if spares_bytes { DiskError::Io(12) } else { error })
+    }
+
+    fn state_read_works(&mut self) -> Result<(), DiskError> {
+        self.read_works().map_err(|error| if self.faults.spares_state { DiskError::Io(12) } else { error })
     }
 
     fn create(&mut self, file: FileNo, size: u64, asked: u64) {

@@ -352,8 +352,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                         Some(DamageScope::OneCopy) => true,
                         None => !self.config.forgets,
                     };
+                    // A lost checkpoint or journal may take a log's end along, and without a budget no node is excused.
+                    let spares_state = self.config.damage.is_none();
                     let faults = &mut self.host(node, shard).disk.faults;
-                    faults.spares_bytes = spares_bytes;
+                    (faults.spares_bytes, faults.spares_state) = (spares_bytes, spares_state);
                     match fault {
                         SimFault::FailWrite(..) => faults.fail_next_write = true,
                         _ => faults.fail_next_read = true,
