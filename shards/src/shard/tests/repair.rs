@@ -212,6 +212,27 @@ fn a_log_that_is_truncated_into_a_hole_is_repaired_although_no_record_follows() 
 }
 
 #[test]
+fn a_hole_is_repaired_although_the_replay_truncates_all_that_follows_it() {
+    let mut world = World::new(RecordLocation::Journal, 5);
+    world.cut_off(A);
+    for number in 5..9 {
+        world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
+    }
+    world.cut_off.clear();
+    world.lead(B);
+    world.pass(SECOND);
+    assert_eq!(world.ends(A, 0).2, 5);
+    world.crash(&[A]);
+    // Without a checkpoint the whole journal is replayed, with the truncation.
+    world.files(A).remove(&FileName::Checkpoint);
+    world.damage_journal(A, &numbered(4), InjectedDamage::Record);
+    world.start_up(&[A]);
+    world.pass(3 * SECOND);
+    assert_eq!(world.repair_stats(A).replicas, []);
+    world.assert_whole();
+}
+
+#[test]
 fn a_leader_whose_hole_is_not_repaired_at_once_passes_the_lead_to_a_whole_replica() {
     let mut world = checkpointed();
     world.damage_segment(B, &numbered(3), InjectedDamage::Record);

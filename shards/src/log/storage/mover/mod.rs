@@ -509,6 +509,11 @@ fn apply_effect(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, then: F
                     log.unsynced.add(&cut);
                 }
             }
+            // A truncation has taken the batches behind a hole before they were moved, so no move will pass the hole.
+            if log.first_unmoved().is_none() && log.moved.end < log.end {
+                log.moved.end = log.end;
+                log.segments.close_last();
+            }
             agenda.retention.schedule(core, slot);
             agenda.rolls.schedule(core, slot);
             agenda.compactions.check_soon(core, slot);
