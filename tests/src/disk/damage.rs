@@ -107,7 +107,12 @@ impl SimDisk {
             pair[0].1.base_offset.wrapping_add(u64::from(pair[0].1.records)) == pair[1].1.base_offset
         };
         let mut eligible: Vec<_> = batches.windows(2).filter(follows).map(|pair| &pair[0]).collect();
-        eligible.retain(|(_, batch)| is_eligible(batch.base_offset));
+        // A hole also covers the offsets before the batch that compaction has removed. Those are another node's to damage.
+        let is_behind_gap = |base: u64| {
+            matches!(file, FileName::Segment(name) if name.compactions() > 0 && name.base.0 != base)
+                && !batches.windows(2).filter(follows).any(|pair| pair[1].1.base_offset == base)
+        };
+        eligible.retain(|(_, batch)| is_eligible(batch.base_offset) && !is_behind_gap(batch.base_offset));
         let (start, batch) = *eligible.get(self.rng.index(eligible.len().max(1)))?;
         let within = self.rng.index(batch.len);
         content[start + within] ^= 1 << self.rng.index(8);
