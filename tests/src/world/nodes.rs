@@ -462,10 +462,15 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if homes.is_some() {
             self.nodes[node].holder.get_or_insert(0);
         }
-        let replicas = self.config.topics.iter().map(|topic| topic.replicas).min().unwrap_or(0);
+        let fewest = self.config.topics.iter().map(|topic| topic.replicas).min().unwrap_or(0);
         let homes = homes.map(|homes| {
-            let placed = homes.placed.clone();
-            let replicas = |partition| if placed.contains_key(&partition) { replicas } else { 0 };
+            let (placed, assignments) = (homes.placed.clone(), self.plane.committed_assignments());
+            // The node counts itself for as long as its database places the partition.
+            let count = |now: &Assignment| 1 + now.replicas.iter().filter(|&&id| id != node_id(node)).count();
+            let replicas = |partition| match placed.contains_key(&partition) {
+                true => assignments.and_then(|all| all.get(&partition)).map_or(fewest, count),
+                false => 0,
+            };
             check_homes(homes, self.config.shards[node], &mut self.nodes[node], replicas)
         });
         let homes = Arc::new(homes.unwrap_or_default());
