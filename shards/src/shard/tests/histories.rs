@@ -150,6 +150,25 @@ fn a_log_that_is_rebuilt_from_such_a_segment_takes_the_epochs_of_another_replica
 }
 
 #[test]
+fn a_replica_that_has_crashed_before_its_first_checkpoint_still_tells_its_epochs() {
+    let mut world = World::new(RecordLocation::Segments, 15);
+    let copies = truncate_on_a(&mut world, "<old>", |world| world.write_numbered(15..45));
+    for _ in 0..3 {
+        world.write("<new>");
+        world.verify(&[A]);
+    }
+    world.crash(&[C, B, A]);
+    assert!(!world.files(B).contains_key(&FileName::Checkpoint));
+    world.files(A).remove(&FileName::Checkpoint);
+    world.files(A).extend(copies.into_iter().take(1));
+    world.start_up(&[A, B]);
+    world.pass(5 * SECOND);
+    assert_eq!(world.consume().unwrap(), world.written);
+    world.start_up(&[C]);
+    world.assert_whole();
+}
+
+#[test]
 fn a_rebuilt_log_is_repaired_although_such_segments_end_within_committed_batches() {
     // The copies end at 20, 30 and 35. A batch reaches into the next one, or over all of it.
     for (records, kept) in [4, 17].into_iter().flat_map(|records| (1..8).map(move |kept| (records, kept))) {

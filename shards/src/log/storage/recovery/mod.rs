@@ -489,7 +489,9 @@ impl StorageRecovery {
         {
             return false;
         }
-        let log = applier.core.logs.get(slot).expect("the caller found it");
+        let log = applier.core.logs.get_mut(slot).expect("the caller found it");
+        // After a crash before the first checkpoint the journal has every batch, so no epoch comes from a segment.
+        log.has_unconfirmed_epochs &= log.segments.first().is_some_and(|first| first.base < base);
         if log.end <= base {
             return true;
         }
