@@ -67,6 +67,7 @@ impl Replicas {
                 let wanted = ReadOp {
                     is_read_committed: is_committed,
                     forgotten: Offset::ZERO,
+                    below: Offset::ZERO,
                     from_follower,
                     current_epoch,
                     from: offset,

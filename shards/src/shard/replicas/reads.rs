@@ -59,6 +59,8 @@ pub(super) struct ReadOp {
     /// Deletion or compaction may raise that offset during a disk read. A `read_committed` read is retried if the
     /// offset rises past its start.
     pub forgotten: Offset,
+    /// The end of the visible records when the read began.
+    pub below: Offset,
 }
 
 /// Pending disk reads, keyed by ticket: a request id that the log returns with the result. A client request has at most
@@ -151,7 +153,7 @@ impl ReplicaReads {
             return read_history(core, tier, to, slot, op);
         }
         op.forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten);
-        let below = match partition.readable(op.current_epoch, op.from, op.from_follower) {
+        op.below = match partition.readable(op.current_epoch, op.from, op.from_follower) {
             Ok(_) => visible_end(partition, op.is_read_committed),
             Err(error) => {
                 let ends = Some(consumer_ends(partition));
@@ -161,7 +163,7 @@ impl ReplicaReads {
         };
         let wanted = ReadRequest {
             from: op.from,
-            below,
+            below: op.below,
             bytes_max: op.bytes_max,
             first_whole: op.first_whole,
             is_urgent: false,
@@ -254,12 +256,23 @@ impl ReplicaReads {
     ) -> Option<(StreamRead, ReadResult)> {
         let pending = self.pending.remove(&ticket).expect("the log answers each ticket once");
         let PendingDiskRead { slot, continuation } = pending;
-        match (result.and_then(|batches| trim_foreign_batches(core, slot, batches)), continuation) {
+        let result = result.and_then(|batches| trim_foreign_batches(core, slot, batches));
+        // A repair that began during the read may have made the replica forget which records are aborted.
+        if let ReadContinuation::Read(to, _) = continuation
+            && let Some(error) = core.partitions.get(slot).and_then(|_| core.refusal_by_damage(slot))
+        {
+            core.answer(to, Answer::Read(Err(ReadError { error, ends: None })));
+            return None;
+        }
+        match (result, continuation) {
             (result, ReadContinuation::Stream(read)) => return Some((read, result)),
             (result, ReadContinuation::Repair(why)) => self.for_repair.push_back((slot, why, result)),
-            // A deletion overtook the read, and the storage may have skipped the deleted records like a gap.
+            // A deletion overtook the read, and the storage may have skipped the deleted records like a gap. Or a
+            // truncation did, and may have taken the marker of a transaction among them.
             (Ok(_), ReadContinuation::Read(to, op))
-                if core.partitions.get(slot).is_some_and(|p| op.from < p.log_start()) =>
+                if core.partitions.get(slot).is_some_and(|p| {
+                    op.from < p.log_start() || visible_end(p, op.is_read_committed) < op.below
+                }) =>
             {
                 self.read(core, tier, to, slot, op);
             }

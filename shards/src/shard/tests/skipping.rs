@@ -6,6 +6,7 @@ use super::world::*;
 use super::*;
 use crate::batch::BatchProducer;
 use crate::ids::Sequence;
+use crate::repair::Veto;
 use crate::transaction::Outcome::{Abort, Commit};
 
 #[test]
@@ -144,6 +145,81 @@ fn a_stale_log_is_also_recopied_from_a_restarted_leader_that_only_copied_the_com
     world.reassign(&ALL);
     world.start_up(&[C]);
     world.assert_table(&["a=kept", "p=committed"]);
+}
+
+/// Begins a `read_committed` read on a follower, with token 0. Returns its disk operation, which is not carried out.
+fn hold_committed_read(rig: &mut Rig, offset: u64) -> DiskOp {
+    let mut op = read(offset, 0);
+    if let Op::Read { from_follower, .. } = &mut op {
+        *from_follower = true;
+    }
+    let op = Op::Committed(Box::new(op));
+    let reply_to = ReplyTo { shard: OTHER_SHARD, conn: ConnId(1), token: Token(0) };
+    rig.shard.handle(rig.now, Input::Mail(ShardMail::Op { reply_to, partition: partition(0), op }));
+    let Some(Output::Disk(held @ DiskOp::Read { .. })) = rig.shard.poll_output() else {
+        panic!("the records are in memory");
+    };
+    held
+}
+
+#[test]
+fn a_disk_read_that_an_unclean_election_overtakes_delivers_no_open_transaction() {
+    let mut world = World::new(RecordLocation::Segments, 0);
+    world.rig(A).send(P, 0, "aborted");
+    world.write_numbered(0..25);
+    world.cut_off(B);
+    world.state.isr = vec![A, C];
+    world.publish();
+    world.rig(A).end(P, Abort);
+    world.pass(SECOND);
+    world.verify(&[C]);
+    assert_eq!(world.replica(C, 0).last_stable(), Offset(27));
+    let held = hold_committed_read(world.rig(C), 0);
+    world.veto = Some((LeaderEpoch(1), Veto::Overruled));
+    world.lead(B);
+    world.produce(Acks::Leader, keyed("other")).unwrap();
+    world.cut_off.clear();
+    world.pass(SECOND);
+    assert_eq!(world.replica(C, 0).last_stable(), Offset::ZERO, "C has lost the marker");
+    let rig = world.rig(C);
+    let event = rig.do_disk(held);
+    rig.handle(Input::Disk(event));
+    let Some(Answer::Read(Ok(out))) = rig.answer(0) else { panic!("the read has failed") };
+    assert_eq!(out.records, Vec::<Bytes>::new());
+}
+
+#[test]
+fn a_disk_read_that_a_recopying_overtakes_delivers_no_aborted_record() {
+    let mut world = World::new(RecordLocation::Compacted, 0);
+    world.uncompacted.insert(C);
+    world.publish();
+    world.write("a=kept");
+    world.rig(A).send(P, 0, "k=aborted");
+    world.rig(A).end(P, Abort);
+    world.write("d=deleted");
+    world.pass(SECOND);
+    world.verify(&ALL);
+    world.crash(&[C]);
+    world.reassign(&[A, B]);
+    world.write("d=");
+    world.churn();
+    world.churn();
+    world.reassign(&ALL);
+    // C begins the read before it hears that its log is stale.
+    world.cut_off.insert(C);
+    world.start_up(&[C]);
+    world.cut_off.clear();
+    assert_eq!(world.replica(C, 0).last_stable(), Offset(4));
+    let held = hold_committed_read(world.rig(C), 1);
+    world.rig(C).held_rewrites = Some(Vec::new());
+    world.pass(SECOND);
+    assert_eq!(world.replica(C, 0).derived_end(), Some(Offset::ZERO), "C has forgotten the abort");
+    let rig = world.rig(C);
+    let event = rig.do_disk(held);
+    rig.handle(Input::Disk(event));
+    assert_eq!(rig.error(0), Some(PartitionError::NotLeader));
+    rig.release_rewrites();
+    world.assert_table(&["a=kept"]);
 }
 
 #[test]
