@@ -57,15 +57,7 @@ impl<C> ServiceReplica<C> {
             Answer::Read(Ok(read)) => self.on_records(cx, &read),
             Answer::Read(Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) })) => {
                 if self.status.applied < ends.log_start.0 {
-                    self.enter(ServicePhase::Loading);
-                    let obstacle = self.last_errors.remove(&None);
-                    self.let_go("the replica loads a snapshot");
-                    if let Some(obstacle) = obstacle {
-                        self.last_errors.insert(None, obstacle);
-                    }
-                    let load =
-                        SnapshotLoad { program: Arc::clone(&self.program), mark_min: ends.log_start.0 };
-                    self.outputs.push_back(Output::Load(load));
+                    self.load_snapshot(ends.log_start.0);
                 } else {
                     self.on_log_lost(cx);
                 }
@@ -78,6 +70,17 @@ impl<C> ServiceReplica<C> {
             }
             _ => self.reading = Err(cx.now),
         }
+    }
+
+    /// Gives up the state for a snapshot that reaches `mark_min`.
+    fn load_snapshot(&mut self, mark_min: u64) {
+        self.enter(ServicePhase::Loading);
+        let obstacle = self.last_errors.remove(&None);
+        self.let_go("the replica loads a snapshot");
+        if let Some(obstacle) = obstacle {
+            self.last_errors.insert(None, obstacle);
+        }
+        self.outputs.push_back(Output::Load(SnapshotLoad { program: Arc::clone(&self.program), mark_min }));
     }
 
     /// Handles a log that has lost what was committed, which takes an unclean election or damage that was given up.
@@ -110,6 +113,11 @@ impl<C> ServiceReplica<C> {
         let base = header.base().unwrap_or_default().0;
         if base < state.own.next && header.records > 0 {
             self.on_log_lost(cx);
+            return Ok(());
+        }
+        // A repair leaves trimmed entries out, and a log that then loses its checkpoint begins before them again.
+        if base > state.own.next {
+            self.load_snapshot(base);
             return Ok(());
         }
         let head = match ServiceEntryHeader::decode(&header, batch) {

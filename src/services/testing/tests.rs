@@ -302,6 +302,26 @@ fn a_panic_stops_one_partition_until_its_command_is_skipped() {
 }
 
 #[test]
+fn a_gap_among_trimmed_entries_is_crossed_with_a_snapshot() {
+    let mut run = ledger(7);
+    run.world.injects_faults = false;
+    run.call(partition(0), &Command::Deposit { id: 0, account: 0, cents: 1 });
+    run.run_for(Duration::from_secs(5));
+    let first = run.world.logs[0].batches[&0].clone();
+    run.settle().unwrap();
+
+    // The log forgets its start, and has only some of what was trimmed.
+    let log = &mut run.world.logs[0];
+    assert!(log.start > 1);
+    log.start = 0;
+    log.batches.insert(0, first);
+    // A new leader would trim it again.
+    run.world.crash((run.world.leaders[0] + 1) % NODES);
+    run.settle().unwrap();
+    assert_eq!(run.state(0).accounts[&0], (1, 1));
+}
+
+#[test]
 fn output_waits_for_its_topic() {
     for seed in 0..6 {
         let mut run = Simulation::new(seed, 1, Ledger::default);
