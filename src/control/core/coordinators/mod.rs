@@ -268,7 +268,14 @@ impl Coordinators {
         match then {
             TxnContinuation::Reply(requester) => cx.out.reply(requester, Reply::Transaction(result)),
             TxnContinuation::Marked(markers) => self.transactions.on_marked(&markers, &result),
-            TxnContinuation::Verified(node, shard, numbers) => {
+            // The refusal names no partition. A late batch of an earlier transaction must not fail the others.
+            TxnContinuation::Verified(node, shard, all)
+                if all.len() > 1 && result == Err(TxnError::InvalidState) =>
+            {
+                all.into_iter().for_each(|one| self.verify_together(node, shard, vec![one], cx));
+            }
+            TxnContinuation::Verified(node, shard, all) => {
+                let numbers = all.iter().map(|one| one.number).collect();
                 self.relay.end_verifications(node, shard, numbers, result, cx.out);
             }
             TxnContinuation::Commit(requester, offsets, epoch) => {
@@ -316,17 +323,29 @@ impl Coordinators {
         cx: &mut CoordinatorContext<'_>,
     ) {
         let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for Verification { number, claim, producer, partition } in verifications {
-            if let Some(node) = coordinator_of(&claim, cx.image)
-                && self.relay.begin_verification(node, shard, number)
+        for one in verifications {
+            if let Some(node) = coordinator_of(&one.claim, cx.image)
+                && self.relay.begin_verification(node, shard, one.number)
             {
-                all.entry((node, claim, producer)).or_default().push((number, partition));
+                all.entry((node, one.claim.clone(), one.producer)).or_default().push(one);
             }
         }
-        for ((node, claim, producer), wanted) in all {
-            let (numbers, partitions) = wanted.into_iter().unzip();
-            self.verify(claim, producer, partitions, TxnContinuation::Verified(node, shard, numbers), cx);
+        for ((node, ..), wanted) in all {
+            self.verify_together(node, shard, wanted, cx);
         }
+    }
+
+    /// Sends one request for `all`, which have the same claim and producer.
+    fn verify_together(
+        &mut self,
+        node: NodeId,
+        shard: ShardId,
+        all: Vec<Verification>,
+        cx: &mut CoordinatorContext<'_>,
+    ) {
+        let (claim, producer) = (all[0].claim.clone(), all[0].producer);
+        let partitions = all.iter().map(|one| one.partition).collect();
+        self.verify(claim, producer, partitions, TxnContinuation::Verified(node, shard, all), cx);
     }
 
     pub fn on_txn_offsets(

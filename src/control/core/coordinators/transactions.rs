@@ -5,6 +5,7 @@ use highwater_groups::transactions::Markers;
 use highwater_metadata::transactions::{TxnError, TxnOffsets, TxnReply, TxnResult};
 use highwater_shards::ids::{LeaderEpoch, Map, NodeId, ShardId};
 use highwater_shards::mail::{FromControl, PartitionError};
+use highwater_shards::transaction::Verification;
 
 use crate::core::outbox::{Outbox, RequestSource};
 
@@ -28,8 +29,8 @@ pub(super) struct TxnRelay {
 pub(super) enum TxnContinuation {
     Reply(RequestSource),
     /// Tell a shard whether its partitions are part of a producer's transaction. The fields are the coordinator that
-    /// was asked, the shard, and the ids of the shard's requests.
-    Verified(NodeId, ShardId, Vec<u64>),
+    /// was asked, the shard, and the shard's requests.
+    Verified(NodeId, ShardId, Vec<Verification>),
     /// Commit these offsets, if the coordinator confirms that the group's `__consumer_offsets` partition is part of the
     /// transaction. That partition's leader epoch must still equal the last field.
     Commit(RequestSource, Box<TxnOffsets>, LeaderEpoch),

@@ -8,6 +8,7 @@ mod replication;
 mod requests;
 mod restarts;
 mod staleness;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use highwater_shards::repair::ShardCommand;
 use rand_xoshiro::rand_core::RngCore;
 
 use super::*;
-use crate::io::{ControlFatal, KeepId, LocalId, Placements};
+use crate::io::{ControlFatal, KeepId, LocalId, Placements, TxnCallId};
 use crate::limits::{
     DELTAS_MAX, ENTRY_BYTES_MAX, LEADER_WAIT, LINGER_TIME_MAX, REQUESTS_MAX, RETRY_BACKOFF_MAX,
 };
@@ -27,6 +28,7 @@ use highwater_metadata::image::{DiskId, FeatureLevel, Incarnation, RegistrationE
 use highwater_metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, MorePartitions, NewTopic, NodeChange, TopicRef,
 };
+use highwater_metadata::transactions::TxnRequest;
 
 const ME: NodeId = NodeId(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -46,6 +48,7 @@ struct World {
     now: Instant,
     proposals: VecDeque<(ProposalId, Entry)>,
     keeps: VecDeque<(KeepId, Placements)>,
+    txn_calls: VecDeque<(TxnCallId, TxnRequest)>,
     shards: Vec<FakeShard>,
     local: Vec<(LocalId, Reply)>,
     ready: bool,
@@ -101,6 +104,7 @@ impl World {
             now: Instant::ZERO,
             proposals: VecDeque::new(),
             keeps: VecDeque::new(),
+            txn_calls: VecDeque::new(),
             shards: (0..shards).map(|_| FakeShard::default()).collect(),
             local: Vec::new(),
             ready: false,
@@ -148,7 +152,8 @@ impl World {
                     self.shards[usize::from(shard.0)].sent.push_back(message);
                 }
                 Output::LocalReply { id, reply } => self.local.push((id, reply)),
-                Output::AskForLease { .. } | Output::AnswerLease { .. } | Output::CallTxn { .. } => {}
+                Output::CallTxn { id, request, .. } => self.txn_calls.push_back((id, request)),
+                Output::AskForLease { .. } | Output::AnswerLease { .. } => {}
                 Output::KeepWithArrivals { .. } | Output::Moved { .. } => {
                     unreachable!("nothing changes shards")
                 }
