@@ -188,7 +188,7 @@ fn lacks_answers(image: &Image, id: PartitionId, state: &PartitionState) -> bool
 }
 
 /// Checks that racks are apart, and that disks and traffic are within 10 % of the mean. With racks, each of which has a
-/// copy of everything, that is the mean of the node's rack.
+/// copy of everything, that is the mean of the node's rack. Three nodes may be further off only if no placement is better.
 pub fn check_even(image: &Image, run: &BalancingScenario) -> CheckResult {
     let mut sums: BTreeMap<NodeId, [u64; 2]> = image.nodes.keys().map(|node| (*node, [0; 2])).collect();
     for (id, state) in partitions(image) {
@@ -202,9 +202,89 @@ pub fn check_even(image: &Image, run: &BalancingScenario) -> CheckResult {
     for (node, measure) in sums.keys().flat_map(|node| [(node, 0), (node, 1)]) {
         let peers = sums.iter().filter(|(other, _)| image.nodes[*other].rack == image.nodes[node].rack);
         let mean = peers.clone().map(|(_, sum)| sum[measure]).sum::<u64>() / peers.count() as u64;
-        ensure(sums[node][measure].abs_diff(mean) * 10 <= mean, || {
-            format!("node {node} is uneven: {sums:?}")
-        })?;
+        ensure(
+            sums[node][measure].abs_diff(mean) * 10 <= mean || is_best_on_three_nodes(image, run),
+            || format!("node {node} is uneven: {sums:?}"),
+        )?;
     }
     Ok(())
+}
+
+/// Whether there are three nodes, and no placement is more even in one measure without being less even in the other.
+///
+/// Three nodes differ only by the partitions that an operator has shrunk, so no others can make up for a heavy one.
+fn is_best_on_three_nodes(image: &Image, run: &BalancingScenario) -> bool {
+    let Ok(nodes) = <[NodeId; 3]>::try_from(Vec::from_iter(image.nodes.keys().copied())) else {
+        return false;
+    };
+    let mut actual = [[0; 3]; 2];
+    let mut possible = BTreeSet::from([actual]);
+    for (id, state) in partitions(image) {
+        let (weight, held) = (run.weight(id), nodes.map(|node| u64::from(state.replicas.contains(&node))));
+        // On three nodes, each placement of a partition is a rotation of any other.
+        let turns = if image.balance.pinned.contains(&id) { 1 } else { 3 };
+        let add = |sums: [[u64; 3]; 2], turn: usize| {
+            [0, 1].map(|measure| {
+                [0, 1, 2].map(|at| sums[measure][at] + weight[measure] * held[(at + turn) % 3])
+            })
+        };
+        actual = add(actual, 0);
+        possible =
+            possible.into_iter().flat_map(|sums| (0..turns).map(move |turn| add(sums, turn))).collect();
+    }
+    // All that is within 10 % is equally good.
+    let worst = |sums: [u64; 3]| {
+        let mean = sums.iter().sum::<u64>() / 3;
+        sums.iter().map(|sum| sum.abs_diff(mean)).fold(mean / 10, u64::max)
+    };
+    let actual = actual.map(worst);
+    let mut others = possible.into_iter().map(|sums| sums.map(worst));
+    !others.any(|other| other != actual && other[0] <= actual[0] && other[1] <= actual[1])
+}
+
+#[cfg(test)]
+mod tests {
+    use highwater::metadata::command::{CreateTopic, NewReplicas, ReassignTopic, RegisterNode};
+    use highwater_shards::ids::{Revision, TopicId};
+
+    use super::*;
+    use crate::cluster::balancing::{self, BALANCING_SEEDS};
+    use crate::config::Features;
+
+    /// This partition has a sixth of the traffic.
+    const HEAVY: u32 = 17;
+
+    fn apply(image: &mut Image, command: Command) {
+        image.apply(Revision(image.revision.0 + 1), &Entry { commands: vec![command] });
+    }
+
+    /// Checks 24 partitions that are on the nodes 1 to 3, except for those that an operator has `shrunk`.
+    fn is_even(nodes: u32, shrunk: &[(u32, &[u32])]) -> bool {
+        let config = balancing::of_seed(BALANCING_SEEDS.start + 927_484_356, Features::default());
+        let (mut image, topic) = (Image::default(), TopicId(1));
+        for node in (1..=nodes).map(NodeId) {
+            apply(&mut image, Command::RegisterNode(RegisterNode { node, ..RegisterNode::default() }));
+            let epoch = image.nodes[&node].epoch;
+            apply(&mut image, Command::UnfenceNode { node, epoch });
+        }
+        let replicas = vec![Vec::from([1, 2, 3].map(NodeId)); 24];
+        let new = CreateTopic { id: topic, name: "t".into(), replicas, ..CreateTopic::default() };
+        apply(&mut image, Command::CreateTopics(vec![new]));
+        for &(index, to) in shrunk {
+            let (index, replicas) = (PartitionIndex(index), Some(to.iter().copied().map(NodeId).collect()));
+            let partitions = vec![NewReplicas { index, replicas }];
+            apply(&mut image, Command::Reassign(vec![ReassignTopic { topic, partitions }]));
+            assert_eq!(image.partition(PartitionId { topic, index }).unwrap().replicas.len(), to.len());
+        }
+        check_even(&image, &config.balancing.unwrap()).is_ok()
+    }
+
+    #[test]
+    fn nodes_may_be_uneven_only_if_no_placement_is_better() {
+        assert!(is_even(3, &[(HEAVY, &[2, 3])]));
+        assert!(is_even(3, &[(HEAVY, &[2])]));
+        assert!(is_even(3, &[(HEAVY, &[2, 3]), (5, &[1, 3])]));
+        assert!(!is_even(3, &[(HEAVY, &[2, 3]), (5, &[2, 3])]), "another node could lack the second one");
+        assert!(!is_even(4, &[(HEAVY, &[2, 3])]), "the fourth node is empty");
+    }
 }
