@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::damage::find;
 use super::*;
 use crate::handoff::{Handoff, HandoffCommand, HandoffNote, Mail};
 use crate::log::disk::{DiskError, FileNo};
@@ -101,6 +102,27 @@ fn a_checkpoint_of_an_earlier_stay_is_not_taken_for_the_log_that_has_come_back()
     home.assign(0, Some(NODE), 1, PartitionConfig::default());
     write(&mut home, 3);
     assert_eq!(home.shard.snapshot().repair.replicas, []);
+}
+
+/// A checkpoint waits until the journal is flushed as far as its departures, which an idle journal would never be again.
+#[test]
+fn a_departure_behind_the_lost_end_of_the_journal_holds_up_no_checkpoint() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    home.append(0, Acks::All, batch("zeroed"));
+    rest(&mut home);
+    let note = hand_off(&mut home, &mut other);
+    // Nothing is left behind the damage, so it looks like a torn write.
+    let journal = home.files.get_mut(&FileName::Journal(FileNo(0))).unwrap();
+    let at = find(journal, "zeroed").unwrap();
+    journal[at..].fill(0);
+    let before = home.files[&FileName::Checkpoint].clone();
+    let mut home = start(0, home.files, homes_with(note));
+    rest(&mut home);
+    assert!(home.files[&FileName::Checkpoint] != before, "no checkpoint is written");
+    // The lost entries may have been all that the shard had of another log.
+    assert!(home.shard.replicas.storage.take_lost_logs());
 }
 
 #[test]

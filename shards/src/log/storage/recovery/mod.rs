@@ -50,6 +50,8 @@ pub(super) struct StorageRecovery {
     homes: Homes,
     /// What is known of each log, by slot.
     logs: Vec<LogReplayState>,
+    /// The last journal entry that any record of the checkpoint reflects, also one that restores no log.
+    checkpointed: Lsn,
     /// What the checkpoint says that logs lack, until they are restored.
     damaged: BTreeMap<PartitionId, Damage>,
     /// Partitions that the checkpoint marks as deleted, but whose [`Note::Dropped`] entry the replay has not found. If
@@ -96,6 +98,7 @@ impl StorageRecovery {
             stage: StorageRecoveryStage::Begin,
             homes: Homes::new(shard, placements),
             logs: Vec::new(),
+            checkpointed: Lsn::ZERO,
             damaged: BTreeMap::new(),
             pending_drops: BTreeSet::new(),
             holes: BTreeMap::new(),
@@ -260,6 +263,7 @@ impl StorageRecovery {
         let Checkpoint { journal, incarnation, resume, logs, .. } = checkpoint;
         self.homes.on_checkpoint_loaded(journal);
         self.damaged = damaged;
+        self.checkpointed = logs.iter().map(|state| state.noted).max().unwrap_or(Lsn::ZERO);
         applier.core.recover_from(match resume {
             ReplayStart::Clean { .. } => RecoverySource::Clean,
             ReplayStart::From { .. } => RecoverySource::Checkpoint,
@@ -543,7 +547,8 @@ impl StorageRecovery {
         let start = applier.core.end_recovery();
         let mut damaged = self.resolve_replay_gaps(applier.core)?;
         let damaged_logs = damaged.len() as u64;
-        let mut is_cut = report.cut.is_some_and(|cut| cut.damaged);
+        let mut is_cut =
+            report.cut.is_some_and(|cut| cut.damaged) || self.ends_before_checkpoint(applier.core);
         if applier.core.salvages() {
             is_cut |= self.end_salvage(applier, start, &report, &mut damaged);
         }
@@ -575,6 +580,12 @@ impl StorageRecovery {
             ..StorageReport::default()
         };
         Some(RecoveryOutcome { report, cuts: damaged, placements: self.homes.placements() })
+    }
+
+    /// Whether the journal lacks entries that were flushed before the checkpoint was written. The journal cannot tell
+    /// such a loss from a torn write if nothing is left behind it.
+    fn ends_before_checkpoint(&self, core: &StorageCore) -> bool {
+        self.checkpointed > core.journal.as_ref().expect("it was just recovered").last_lsn()
     }
 
     /// Decides what to do about the offset gaps that remain after the replay, according to the configuration:

@@ -129,7 +129,9 @@ impl StorageRecovery {
         let is_gone = report.files == 0
             && has_had_one
             && matches!(start, RecoverySource::New | RecoverySource::Rebuilt);
-        let is_end_lost = is_gone || self.logs.iter().any(|log| log.noted > last);
+        let is_end_lost = is_gone
+            || self.ends_before_checkpoint(applier.core)
+            || self.logs.iter().any(|log| log.noted > last);
         applier.damages.note_lost_logs(is_end_lost);
         for slot in applier.core.logs.slots().collect::<Vec<_>>() {
             let known = self.logs.get(slot.0 as usize).copied().unwrap_or_default();
