@@ -237,7 +237,8 @@ impl Journal {
         }
     }
 
-    /// Appends a [`Mark`]. Marks leave the last room on a full disk to notes.
+    /// Appends a [`Mark`]. Marks leave the last room on a full disk to notes. Commits wait for [`Mark::Joined`], so that
+    /// is taken for as long as a batch would be.
     pub(super) fn mark(
         &mut self,
         now: Instant,
@@ -245,7 +246,8 @@ impl Journal {
         mark: Mark,
         urgency: Urgency,
     ) -> Result<AppendedNote, AppendRefused> {
-        if self.cannot_grow() {
+        let has_room = |writer: &JournalWriter| matches!(mark, Mark::Joined(_)) && writer.has_room_for_mark();
+        if self.cannot_grow() && !self.writer.as_deref().is_some_and(has_room) {
             return Err(AppendRefused::Full);
         }
         self.note(now, partition, chunk::note_of(mark), urgency)

@@ -193,8 +193,7 @@ impl JournalWriter {
         urgency: Urgency,
     ) -> Result<AppendedBatch, AppendRefused> {
         let need = ENTRY_HEADER_BYTES + batch.len();
-        let kept = NOTE_RESERVE_BYTES.min(self.config.file_bytes / 8);
-        let before = self.open_for(now, need, kept)?;
+        let before = self.open_for(now, need, self.note_reserve())?;
         let block = self.blocks.current();
         let len = u32::try_from(batch.len()).expect("a batch fits a file, whose sectors fit 32 bits");
         put_batch_header(block, before, partition, len);
@@ -204,6 +203,16 @@ impl JournalWriter {
         let bytes = entry.slice(ENTRY_HEADER_BYTES..);
         let lsn = self.add(entry, crc, urgency);
         Ok(AppendedBatch { bytes, marker: Marker(lsn.chunk), lsn })
+    }
+
+    fn note_reserve(&self) -> u64 {
+        NOTE_RESERVE_BYTES.min(self.config.file_bytes / 8)
+    }
+
+    /// Whether the files that exist can take a mark beside the reserve for notes.
+    pub fn has_room_for_mark(&self) -> bool {
+        let fits = self.open.as_ref().is_some_and(|open| open.len + NOTE_BYTES <= open.len_max);
+        self.has_file_space(fits, NOTE_BYTES, self.note_reserve())
     }
 
     pub fn last_place(&self) -> Option<EntryPlace> {

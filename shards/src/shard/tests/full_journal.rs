@@ -18,8 +18,17 @@ fn fill_journal(world: &mut World, node: NodeId) {
 
 #[test]
 fn a_quorum_commits_no_older_record_until_its_journals_have_joined_the_epoch() {
+    assert_commit_waits_for_full_journals(|| by_quorum(1));
+}
+
+#[test]
+fn a_whole_isr_commits_no_older_record_until_its_journals_have_joined_the_epoch() {
+    assert_commit_waits_for_full_journals(|| World::new(RecordLocation::Journal, 1));
+}
+
+fn assert_commit_waits_for_full_journals(with_one_record: fn() -> World) {
     for full in [&[A][..], &[B, C]] {
-        let mut world = by_quorum(1);
+        let mut world = with_one_record();
         world.held = [(B, A), (C, A)].into();
         world.produce(Acks::Leader, keyed("older")).unwrap();
         world.pass(SECOND / 10);

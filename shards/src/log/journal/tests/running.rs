@@ -233,6 +233,24 @@ fn appends_are_refused_while_the_disk_is_full_and_taken_again_after() {
 }
 
 #[test]
+fn a_journal_that_cannot_grow_takes_joined_epochs_as_long_as_batches() {
+    let mut rig = Rig::running();
+    rig.disk.is_full = true;
+    while !rig.journal.cannot_grow() {
+        rig.sync(100);
+        rig.run();
+    }
+    let mark = |rig: &mut Rig, mark| rig.journal.mark(rig.now, PartitionId::default(), mark, Urgency::Sync);
+    assert!(mark(&mut rig, Mark::Committed(Offset(1))).is_err());
+    while mark(&mut rig, Mark::Joined(LeaderEpoch(1))).is_ok() {
+        rig.run();
+    }
+    assert_eq!(rig.append(100, Urgency::Sync), Err(AppendRefused::Full));
+    let note = Note::Truncated { end: Offset(0) };
+    assert!(rig.journal.note(rig.now, PartitionId::default(), note, Urgency::Sync).is_ok());
+}
+
+#[test]
 fn chunks_without_room_are_written_again_and_nothing_is_appended_before() {
     let mut rig = Rig::running();
     rig.sync(100);

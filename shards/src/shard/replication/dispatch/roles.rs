@@ -213,7 +213,8 @@ impl ShardReplication {
         if let Some(marker) = replicas.storage.mark_joined(self.core.now, slot, epoch) {
             partition.join_as_leader(marker.0);
             self.core.after_flush.insert((marker, slot));
-        } else if partition.quorum.is_some() {
+        } else {
+            // Even what the whole ISR has could lose a comparison to a replica outside it that joined a later epoch.
             partition.join_as_leader(u64::MAX);
             self.core.timers.set(ReplicationTimer::Join(slot), self.core.now + JOIN_RETRY);
         }

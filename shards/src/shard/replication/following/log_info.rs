@@ -7,7 +7,6 @@ use super::super::timer::ReplicationTimer;
 use super::Following;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
-use crate::log::journal::Marker;
 use crate::mail::Durability;
 use crate::marks::{self, RareBranch};
 use crate::partition::trust::TrustTransition;
@@ -135,11 +134,7 @@ impl Following {
             if followed.join.is_none() {
                 marks::reach(RareBranch::EpochJoined);
                 partition.join(epoch);
-                // A full disk must not hold up a partition whose whole ISR has every committed record.
-                followed.join = replicas
-                    .storage
-                    .mark_joined(core.now, slot, epoch)
-                    .or((!has_quorum).then_some(Marker(0)));
+                followed.join = replicas.storage.mark_joined(core.now, slot, epoch);
             }
             match followed.join {
                 Some(marker) if replicas.storage.is_flushed(marker) => {}
