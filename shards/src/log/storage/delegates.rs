@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::handoff::DetachedLog;
+use super::reads::ReadBound;
 use super::space::SpaceLevel;
 use super::{
     FoundBatch, ReadFault, ReadLookup, ReadRequest, ReplicationStateSource, Storage, handoff, reads, rewrites,
@@ -218,7 +219,21 @@ impl Storage {
     /// this `ticket`. All pending reads and searches must have different tickets.
     pub fn read(&mut self, now: Instant, slot: Slot, wanted: ReadRequest, ticket: u64) -> ReadLookup {
         self.core.now = now;
-        self.reads.begin_read(&mut self.core, &self.damages, slot, (wanted, DiskPurpose::Consumer), ticket, 0)
+        let read = (wanted, DiskPurpose::Consumer, ReadBound::Anywhere);
+        self.reads.begin_read(&mut self.core, &self.damages, slot, read, ticket, 0)
+    }
+
+    /// Like [`Self::read`], up to the high watermark or the last stable offset. A stored batch across those fails the read.
+    pub(crate) fn read_visible(
+        &mut self,
+        now: Instant,
+        slot: Slot,
+        wanted: ReadRequest,
+        ticket: u64,
+    ) -> ReadLookup {
+        self.core.now = now;
+        let read = (wanted, DiskPurpose::Consumer, ReadBound::BetweenBatches);
+        self.reads.begin_read(&mut self.core, &self.damages, slot, read, ticket, 0)
     }
 
     /// Adds the wanted batches to `batches` if they are in memory, and returns whether there are any. This read wakes no
@@ -242,7 +257,8 @@ impl Storage {
         ticket: u64,
     ) -> ReadLookup {
         self.core.now = now;
-        self.reads.begin_read(&mut self.core, &self.damages, slot, (wanted, DiskPurpose::Replica), ticket, 0)
+        let read = (wanted, DiskPurpose::Replica, ReadBound::Anywhere);
+        self.reads.begin_read(&mut self.core, &self.damages, slot, read, ticket, 0)
     }
 
     /// Finds the first batch with a record at `timestamp_ms` or later. The offset `below` is the exclusive end of the
@@ -259,6 +275,20 @@ impl Storage {
         ticket: u64,
     ) -> FoundBatch {
         self.core.now = now;
+        self.reads.find_timestamp(&mut self.core, slot, timestamp_ms, (below, ReadBound::Anywhere), ticket)
+    }
+
+    /// Like [`Self::find_timestamp`], with a bound as in [`Self::read_visible`].
+    pub(crate) fn find_visible_timestamp(
+        &mut self,
+        now: Instant,
+        slot: Slot,
+        timestamp_ms: i64,
+        below: Offset,
+        ticket: u64,
+    ) -> FoundBatch {
+        self.core.now = now;
+        let below = (below, ReadBound::BetweenBatches);
         self.reads.find_timestamp(&mut self.core, slot, timestamp_ms, below, ticket)
     }
 

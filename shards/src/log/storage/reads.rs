@@ -34,10 +34,17 @@ struct PendingLogRead {
     must_pass: Option<Offset>,
 }
 
+/// What the caller knows of the offset at which its read or search ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ReadBound {
+    Anywhere,
+    BetweenBatches,
+}
+
 #[derive(Clone, Copy, Debug)]
 enum LogReadKind {
     /// A read of batches, with the end offset of the part that comes from segments rather than from memory.
-    Read(ReadRequest, DiskPurpose, Offset),
+    Read((ReadRequest, DiskPurpose, ReadBound), Offset),
     Find(LogTimestampSearch),
 }
 
@@ -49,6 +56,7 @@ struct LogTimestampSearch {
     /// timestamp.
     from: Offset,
     below: Offset,
+    bound: ReadBound,
     /// End offset of the timestamp search that is running on disk. If that search finds nothing, the next step starts
     /// here.
     searched: Offset,
@@ -68,14 +76,21 @@ fn readable(log: &PartitionLog) -> &[SegmentMeta] {
     }
 }
 
-/// Returns `from` if the batch there is known to end by `below`, as it does by the end of its segment and where memory
-/// begins. A stored batch that reaches further is from before a truncation (rule R62).
-fn must_pass(core: &StorageCore, log: &PartitionLog, from: Offset, below: Offset) -> Option<Offset> {
+/// Returns `from` if the batch there is known to end by `below`, as it does by the end of its segment, where memory
+/// begins, and where `bound` says so. A stored batch that reaches further is from before a truncation (rule R62).
+fn must_pass(
+    core: &StorageCore,
+    log: &PartitionLog,
+    from: Offset,
+    below: Offset,
+    bound: ReadBound,
+) -> Option<Offset> {
     let segments = readable(log);
     let segment = segments.get(segments.partition_point(|segment| segment.end <= from))?;
     // In recovery, a file may be ahead of the replay. A log can be emptied within a batch, at its new start.
     let is_settled = core.is_running() && from >= log.start;
-    (is_settled && below >= segment.end.min(log.tail_base())).then_some(from)
+    let ends_by_then = bound == ReadBound::BetweenBatches || below >= segment.end.min(log.tail_base());
+    (is_settled && ends_by_then).then_some(from)
 }
 
 impl LogReads {
@@ -84,7 +99,7 @@ impl LogReads {
         core: &mut StorageCore,
         damages: &Damages,
         slot: Slot,
-        (wanted, purpose): (ReadRequest, DiskPurpose),
+        (wanted, purpose, bound): (ReadRequest, DiskPurpose, ReadBound),
         ticket: u64,
         tries: u8,
     ) -> ReadLookup {
@@ -118,9 +133,11 @@ impl LogReads {
             is_urgent: wanted.is_urgent,
             segments: readable(log),
         };
-        let must_pass = must_pass(core, log, wanted.from, read.below).filter(|_| wanted.first_whole);
+        // A hole may begin within a batch.
+        let known = if below == wanted.below { bound } else { ReadBound::Anywhere };
+        let must_pass = must_pass(core, log, wanted.from, read.below, known).filter(|_| wanted.first_whole);
         core.reader.read_for(purpose, read);
-        let what = LogReadKind::Read(wanted, purpose, below.min(tail_base));
+        let what = LogReadKind::Read((wanted, purpose, bound), below.min(tail_base));
         self.pending.insert(ticket, PendingLogRead { slot, what, tries, must_pass });
         ReadLookup::Later
     }
@@ -135,13 +152,13 @@ impl LogReads {
         core: &mut StorageCore,
         slot: Slot,
         timestamp_ms: i64,
-        below: Offset,
+        (below, bound): (Offset, ReadBound),
         ticket: u64,
     ) -> FoundBatch {
         self.begin_find(
             core,
             slot,
-            LogTimestampSearch { timestamp_ms, from: Offset::ZERO, below, searched: Offset::ZERO },
+            LogTimestampSearch { timestamp_ms, from: Offset::ZERO, below, bound, searched: Offset::ZERO },
             ticket,
             0,
         )
@@ -166,7 +183,7 @@ impl LogReads {
         if !is_there || from >= in_segments {
             return find_in_memory(core, slot, timestamp_ms, below);
         }
-        let must_pass = must_pass(core, log, from, in_segments);
+        let must_pass = must_pass(core, log, from, in_segments, find.bound);
         core.reader.find_timestamp(TimestampRead {
             ticket,
             slot,
@@ -206,7 +223,9 @@ impl LogReads {
         pending: PendingLogRead,
         result: Result<ReadOutput, ReadFault>,
     ) {
-        let PendingLogRead { slot, tries, what: LogReadKind::Read(wanted, purpose, searched), .. } = pending
+        let PendingLogRead {
+            slot, tries, what: LogReadKind::Read((wanted, purpose, bound), searched), ..
+        } = pending
         else {
             unreachable!("the caller saw it")
         };
@@ -222,7 +241,7 @@ impl LogReads {
                     core,
                     damages,
                     slot,
-                    (ReadRequest { from, ..wanted }, purpose),
+                    (ReadRequest { from, ..wanted }, purpose, bound),
                     ticket,
                     tries,
                 ) {
@@ -233,7 +252,7 @@ impl LogReads {
             }
             Ok(stretch) => Ok(stretch.batches),
             Err(ReadFault::Gone) if tries < TRIES_MAX && core.logs.live(slot).is_some() => {
-                match self.begin_read(core, damages, slot, (wanted, purpose), ticket, tries + 1) {
+                match self.begin_read(core, damages, slot, (wanted, purpose, bound), ticket, tries + 1) {
                     ReadLookup::Later => return,
                     ReadLookup::Memory(parts) => Ok(parts),
                     ReadLookup::Nothing => Ok(Vec::new()),

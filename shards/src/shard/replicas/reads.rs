@@ -168,7 +168,7 @@ impl ReplicaReads {
             first_whole: op.first_whole,
             is_urgent: false,
         };
-        match core.storage.read(core.now, slot, wanted, self.next_ticket()) {
+        match core.storage.read_visible(core.now, slot, wanted, self.next_ticket()) {
             ReadLookup::Nothing => self.finish_read(core, tier, to, slot, op, Vec::new()),
             ReadLookup::Memory(parts) => self.finish_read(core, tier, to, slot, op, parts),
             ReadLookup::Later => {
@@ -365,7 +365,7 @@ impl ReplicaReads {
     ) {
         while let Some(timestamp_ms) = search.next_lookup() {
             let ticket = self.next_ticket();
-            match core.storage.find_timestamp(core.now, slot, timestamp_ms, search.below, ticket) {
+            match core.storage.find_visible_timestamp(core.now, slot, timestamp_ms, search.below, ticket) {
                 FoundBatch::Nothing => search.take(None),
                 FoundBatch::Memory(bytes) => search.take(Some(bytes)),
                 FoundBatch::Later => {

@@ -84,6 +84,31 @@ fn a_batch_from_before_a_truncation_that_reaches_past_its_segment_is_not_taken_f
 }
 
 #[test]
+fn a_batch_from_before_a_truncation_that_reaches_past_the_high_watermark_hides_no_record() {
+    for searches in [false, true] {
+        let (mut world, copies) = with_a_truncated_batch(8, 4);
+        world.lead(A);
+        world.pass(SECOND);
+        world.produce(Acks::All, BatchBuilder::new().record(2000, None, Some(b"<late>")).build()).unwrap();
+        world.written.push("<late>".into());
+        // The segment goes on behind the high watermark, with a record that no other file has.
+        world.cut_off(A);
+        world.produce(Acks::Leader, keyed("<lost>")).unwrap();
+        world.verify(&[A]);
+        assert_eq!(world.ends(A, 0), (0, 5, 6));
+        world.files(A).extend(copies);
+        if searches {
+            let answer = world.ask(A, Op::Locate { current_epoch: None, at: Locate::Timestamp(2000) });
+            assert!(matches!(answer, Answer::Located(Err(PartitionError::StorageFailed))), "{answer:?}");
+        } else {
+            assert_eq!(world.consume_from(1), Err(PartitionError::StorageFailed));
+        }
+        world.cut_off.clear();
+        world.assert_whole();
+    }
+}
+
+#[test]
 fn a_truncation_within_a_batch_from_before_another_leaves_no_gap() {
     for restarts in [false, true] {
         let (mut world, copies) = with_a_truncated_batch(8, 4);
