@@ -36,6 +36,11 @@ impl Partition {
         self.join(epoch);
     }
 
+    /// Whether this leader still has to write that it has joined its epoch.
+    pub(crate) fn is_join_refused(&self) -> bool {
+        self.leader().is_ok_and(|leader| leader.join == EpochJoin::Flushing(u64::MAX))
+    }
+
     /// Notes that the journal is durable up to the write `sequence`.
     pub(crate) fn on_join_flushed(&mut self, sequence: u64) {
         if let PartitionRole::Leader(leader) = &mut self.role

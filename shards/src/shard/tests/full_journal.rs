@@ -45,6 +45,19 @@ fn assert_commit_waits_for_full_journals(with_one_record: fn() -> World) {
 }
 
 #[test]
+fn a_leader_that_waits_to_join_commits_once_it_has_room_although_the_durability_has_changed() {
+    let mut world = World::new(RecordLocation::Journal, 1);
+    fill_journal(&mut world, A);
+    world.lead(A);
+    world.state.config.durability = Durability::Replicated;
+    world.publish();
+    world.pass(SECOND);
+    world.rig(A).is_journal_full = false;
+    world.pass(3 * SECOND);
+    world.write_numbered(1..2);
+}
+
+#[test]
 fn a_log_that_diverges_stays_as_it_is_and_out_of_sync_until_its_journal_has_room() {
     for start in [0, 3, 5] {
         let mut world = World::new(RecordLocation::Journal, 2);

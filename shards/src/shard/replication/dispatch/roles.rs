@@ -210,6 +210,12 @@ impl ShardReplication {
         if partition.durability() == Durability::Replicated {
             return partition.join(epoch);
         }
+        self.mark_joined(replicas, slot);
+    }
+
+    fn mark_joined(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
+        let partition = &mut replicas.partitions[slot];
+        let epoch = partition.leads().expect("the caller saw it lead");
         if let Some(marker) = replicas.storage.mark_joined(self.core.now, slot, epoch) {
             partition.join_as_leader(marker.0);
             self.core.after_flush.insert((marker, slot));
@@ -222,7 +228,9 @@ impl ShardReplication {
 
     pub(super) fn retry_join(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
         match replicas.partitions.get(slot) {
-            Some(partition) if partition.is_leader() => self.join_as_leader(replicas, slot),
+            // Only the mark ends the wait, even if the settings have changed meanwhile.
+            Some(partition) if partition.is_join_refused() => self.mark_joined(replicas, slot),
+            Some(partition) if partition.is_leader() => {}
             _ => self.following.schedule_ack(slot),
         }
     }
