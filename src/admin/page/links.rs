@@ -36,7 +36,7 @@ impl ClusterLinks {
             Some(format!(
                 "replication from node {leader} to {} is connected, but has carried nothing for {seconds} s. Check \
                  that packets of the interface's full MTU pass both ways (`ping -M do -s`), and that the follower's \
-                 disk works",
+                 disk works and has room",
                 crate::runtime::mismatches::named(&followers)
             ))
         })
