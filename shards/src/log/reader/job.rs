@@ -91,6 +91,8 @@ pub(super) struct ReadJob {
     copies: usize,
     /// Length of the batch at `position`, if it is known not to fit; otherwise 0.
     unfit_bytes: u32,
+    /// Whether the scan stopped before a batch without records.
+    pub is_at_filler: bool,
     batches: Vec<Bytes>,
     bytes: usize,
     next: Offset,
@@ -163,6 +165,7 @@ impl ReadJob {
             last_window_bytes: 0,
             copies: 0,
             unfit_bytes: 0,
+            is_at_filler: false,
             batches: Vec::new(),
             bytes: 0,
             next: from,
@@ -496,6 +499,7 @@ impl ReadJob {
             }
             if frame.end() > self.below || !self.fits(frame.header.len) {
                 self.unfit_bytes = if frame.end() > self.below { 0 } else { frame.header.len };
+                self.is_at_filler = frame.header.records == 0;
                 if frame.base >= self.below && self.batches.is_empty() {
                     // Compaction left a gap up to `below`, and memory may hold what follows.
                     self.next = self.next.max(self.below);

@@ -282,7 +282,7 @@ pub struct Reader {
     /// The value of `stats.disk_bytes` from which on another index may be loaded ahead.
     next_index_prefetch_at_bytes: u64,
     last_serial: u64,
-    done: VecDeque<FinishedRead>,
+    done: VecDeque<(FinishedRead, bool)>,
 }
 
 /// A disk read. The same position may be read again later, so `serial` tells such reads apart.
@@ -527,6 +527,11 @@ impl Reader {
 
     /// Returns the result of a read or search that has ended. Every read or search produces exactly one result.
     pub fn poll_done(&mut self) -> Option<FinishedRead> {
+        self.poll_stopped().map(|(read, _)| read)
+    }
+
+    /// Like [`Self::poll_done`], and tells whether the scan stopped before a batch without records.
+    pub(crate) fn poll_stopped(&mut self) -> Option<(FinishedRead, bool)> {
         self.done.pop_front()
     }
 
@@ -562,7 +567,8 @@ impl Reader {
             return;
         }
         if self.job_queue.len() >= self.config.waiting_max && self.active >= self.config.reads_in_flight_max {
-            self.done.push_back(FinishedRead { ticket: job.ticket, result: Err(ReadFault::Overloaded) });
+            self.done
+                .push_back((FinishedRead { ticket: job.ticket, result: Err(ReadFault::Overloaded) }, false));
             return;
         }
         self.last_job += 1;
@@ -635,7 +641,7 @@ impl Reader {
             let plan = job.ahead(&mut self.shared);
             self.prefetch(plan, (job.purpose(), job.is_urgent()));
         }
-        self.done.push_back(FinishedRead { ticket: job.ticket, result });
+        self.done.push_back((FinishedRead { ticket: job.ticket, result }, job.is_at_filler));
     }
 
     fn prefetch(&mut self, plan: PrefetchPlan, (purpose, is_urgent): (DiskPurpose, bool)) {
@@ -690,7 +696,7 @@ impl Reader {
         } else {
             self.job_queue.remove(job.slot, id);
         }
-        self.done.push_back(FinishedRead { ticket: job.ticket, result: Err(fault) });
+        self.done.push_back((FinishedRead { ticket: job.ticket, result: Err(fault) }, false));
     }
 
     fn on_window(&mut self, place: WindowKey, serial: u64, result: Result<DiskFetchData<'_>, DiskError>) {

@@ -31,7 +31,14 @@ struct PendingLogRead {
     what: LogReadKind,
     tries: u8,
     /// The read's first offset, if only a batch of another history can stop it there.
-    must_pass: Option<Offset>,
+    must_pass: Option<MustPass>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct MustPass {
+    from: Offset,
+    /// One filler may stand for several batches, so the high watermark or the last stable offset may lie within it.
+    spares_filler: bool,
 }
 
 /// What the caller knows of the offset at which its read or search ends.
@@ -84,13 +91,14 @@ fn must_pass(
     from: Offset,
     below: Offset,
     bound: ReadBound,
-) -> Option<Offset> {
+) -> Option<MustPass> {
     let segments = readable(log);
     let segment = segments.get(segments.partition_point(|segment| segment.end <= from))?;
     // In recovery, a file may be ahead of the replay. A log can be emptied within a batch, at its new start.
     let is_settled = core.is_running() && from >= log.start;
-    let ends_by_then = bound == ReadBound::BetweenBatches || below >= segment.end.min(log.tail_base());
-    (is_settled && ends_by_then).then_some(from)
+    let is_stored_end = below >= segment.end.min(log.tail_base());
+    let ends_by_then = is_stored_end || bound == ReadBound::BetweenBatches;
+    (is_settled && ends_by_then).then_some(MustPass { from, spares_filler: !is_stored_end })
 }
 
 impl LogReads {
@@ -199,10 +207,12 @@ impl LogReads {
     }
 
     pub fn drain(&mut self, core: &mut StorageCore, damages: &Damages, scrubber: &mut Sleeper<Scrubber>) {
-        while let Some(FinishedRead { ticket, result }) = core.reader.poll_done() {
+        while let Some((FinishedRead { ticket, result }, is_at_filler)) = core.reader.poll_stopped() {
             let pending = self.pending.remove(&ticket).expect("each read ends once");
+            let must_pass =
+                pending.must_pass.filter(|it| !(is_at_filler && it.spares_filler)).map(|it| it.from);
             let result = match result {
-                Ok(ReadOutput { batches, next }) if batches.is_empty() && pending.must_pass == Some(next) => {
+                Ok(ReadOutput { batches, next }) if batches.is_empty() && must_pass == Some(next) => {
                     Err(scrubber.on_foreign_batch(core, pending.slot, next))
                 }
                 result => result,

@@ -38,6 +38,26 @@ fn records_that_no_replica_has_are_an_error_with_their_range_until_they_are_give
 }
 
 #[test]
+fn a_last_stable_offset_within_records_that_were_given_up_fails_no_read() {
+    let mut world = World::of(RecordLocation::Segments, 14, &[A], |_| {});
+    world.rig(A).send(super::transactions::P, 0, "<txn>");
+    world.write_numbered(15..35);
+    world.verify(&[A]);
+    world.damage_segment(A, &numbered(12), InjectedDamage::Removed);
+    world.verify(&[A]);
+    world.pass(10 * SECOND);
+    world.accept_loss();
+    assert_eq!(world.repair_stats(A).lost_offsets, 10);
+    assert_eq!(world.replica(A, 0).last_stable(), Offset(14));
+    let answer = world.ask(A, Op::Committed(Box::new(read(10, 0))));
+    assert!(matches!(&answer, Answer::Read(Ok(out)) if out.records.is_empty()), "{answer:?}");
+    world.rig(A).end(super::transactions::P, crate::transaction::Outcome::Abort);
+    world.pass(SECOND);
+    world.written.drain(10..19);
+    assert_eq!(world.consume().unwrap(), world.written);
+}
+
+#[test]
 fn damage_to_the_journal_of_the_only_replica_is_an_error_until_the_loss_is_accepted() {
     for (damage, to) in
         [(InjectedDamage::Record, Some(6)), (InjectedDamage::Chunk, Some(6)), (InjectedDamage::Cut, None)]
