@@ -369,6 +369,26 @@ impl Candidacies {
         self.all.get(&slot).is_some_and(|candidate| has_no_source || candidate.overdue_at <= now)
     }
 
+    /// Whether the answers show that a candidate's records from `hole` on were never committed. That takes all other
+    /// replicas, and one of the ISR or the ELR among them, since new replicas also lack committed records.
+    pub fn is_uncommitted(
+        &self,
+        core: &ReplicationCore,
+        replicas: &ReplicaCore,
+        slot: Slot,
+        hole: Offset,
+    ) -> bool {
+        if !self.is_candidate(slot) {
+            return false;
+        }
+        let voters = self.voters(core, replicas, slot);
+        let others = &voters[1..];
+        let logs: Vec<ReplicaLogInfo> = others.iter().filter_map(|voter| voter.log_info).collect();
+        logs.len() == others.len()
+            && others.iter().any(|voter| voter.is_eligible)
+            && election::is_uncommitted(&replicas.log_info(slot), hole, &logs)
+    }
+
     fn voters(&self, core: &ReplicationCore, replicas: &ReplicaCore, slot: Slot) -> Vec<ElectionReplica> {
         let (assignment, candidate) = (&self.leads[&slot], &self.all[&slot]);
         let node = replicas.partitions[slot].node();

@@ -168,6 +168,27 @@ fn a_node_without_its_checkpoint_takes_what_it_lacks_at_the_start_for_a_hole_and
     }
 }
 
+#[test]
+fn a_hole_at_the_start_is_not_taken_for_a_deletion_if_its_records_were_never_committed() {
+    let mut world = World::new(RecordLocation::Segments, 0);
+    world.crash(&[B, C]);
+    // After these rounds the journal no longer holds the first records.
+    for first in [0, 20, 40, 60, 80] {
+        for number in first..first + 20 {
+            world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
+        }
+        world.verify(&[A]);
+    }
+    world.crash(&[A]);
+    world.files(A).remove(&FileName::Checkpoint);
+    world.damage_segment(A, &numbered(0), InjectedDamage::Removed);
+    world.start_up(&ALL);
+    world.pass(5 * SECOND);
+    assert_eq!(ALL.map(|node| world.ends(node, 0).0), [0; 3]);
+    world.write("other");
+    world.assert_whole();
+}
+
 /// Returns a cluster in which A is down, with the records from 15 on that nobody else has.
 fn with_a_diverged_log(kept: RecordLocation) -> World {
     let mut world = World::new(kept, 15);

@@ -271,7 +271,8 @@ impl LogRebuild {
     fn finish(mut self) -> Option<(LogState, Vec<LogHole>)> {
         let first = self.state.segments.first()?;
         self.state.start = if self.suspect_gaps.start { Offset::ZERO } else { first.base };
-        self.state.high_watermark = first.base;
+        // Records that are missing before the first segment may be lost instead of deleted, and never committed.
+        self.state.high_watermark = self.state.start;
         self.state.end = self.state.segments.last()?.end;
         self.state.producers = self.producers.into_values().collect();
         Some((self.state, self.holes))

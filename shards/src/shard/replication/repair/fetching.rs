@@ -31,6 +31,8 @@ pub(super) struct RepairFetch {
     stale: usize,
     /// Whether all other replicas are among those that answer.
     covers_all_replicas: bool,
+    /// Whether the other logs show that the range was never committed, and so never deleted.
+    is_uncommitted: bool,
     /// The first offset in the range that one of those who answered may have.
     resumes: Offset,
     /// How long each may take to answer.
@@ -44,6 +46,7 @@ pub(in super::super) struct MissingRange {
     pub range: Range<Offset>,
     /// Whether all other replicas have said that they lack it.
     pub covers_all_replicas: bool,
+    is_uncommitted: bool,
     resumes: Offset,
 }
 
@@ -70,6 +73,7 @@ impl Repairs {
         let sources: Vec<_> = others.into_iter().map(|(source, _)| source).chain(leader).collect();
         let is_elected = is_best || partition.is_leader();
         let covers_all_replicas = is_elected && sources.len() == candidacies.others(slot).count();
+        let is_uncommitted = candidacies.is_uncommitted(core, replicas, slot, range.start);
         let job = self.job.as_mut()?;
         job.fetch = Some(RepairFetch {
             resumes: range.end,
@@ -77,6 +81,7 @@ impl Repairs {
             sources,
             stale,
             covers_all_replicas,
+            is_uncommitted,
             timeout: RESPONSE_TIMEOUT + slack_for_bytes(core.slack, SUPPLY_BYTES),
             asked_at: core.now,
         });
@@ -214,7 +219,7 @@ impl Repairs {
 
     fn on_range_unavailable(&mut self, replicas: &mut ReplicaCore) -> Option<MissingRange> {
         let job = self.job.as_mut().expect("the caller found it");
-        let (slot, RepairFetch { range, covers_all_replicas, resumes, .. }) =
+        let (slot, RepairFetch { range, covers_all_replicas, is_uncommitted, resumes, .. }) =
             (job.slot, job.fetch.take().expect("it asked"));
         // Reads get these offsets from the bucket once the log starts after them.
         let uploaded = replicas.partitions[slot].tiered.as_ref().map(|tiered| tiered.end.min(range.end));
@@ -222,19 +227,20 @@ impl Repairs {
             self.take_as_deleted(replicas, end);
             return None;
         }
-        Some(MissingRange { slot, range, covers_all_replicas, resumes })
+        Some(MissingRange { slot, range, covers_all_replicas, is_uncommitted, resumes })
     }
 
     /// Ends the segment without the range, or with fillers for it if an operator has accepted its loss.
     pub fn give_up(&mut self, replicas: &mut ReplicaCore, missing: MissingRange) {
-        let MissingRange { slot, range, covers_all_replicas, resumes } = missing;
+        let MissingRange { slot, range, covers_all_replicas, is_uncommitted, resumes } = missing;
         let job = self.job.as_mut().expect("a job has asked for the range");
         assert_eq!(job.slot, slot, "the range is that of the segment in progress");
         assert!(job.fetch.is_none(), "no replica is still being asked");
         let partition = &replicas.partitions[slot];
         let is_start_unknown = replicas.storage.damage(slot).is_some_and(|damage| damage.is_start_unknown);
         let repair = self.all.get_mut(&slot);
-        if covers_all_replicas && is_start_unknown && range.start == partition.log_start() {
+        let may_be_deleted = is_start_unknown && range.start == partition.log_start() && !is_uncommitted;
+        if covers_all_replicas && may_be_deleted {
             return self.take_as_deleted(replicas, resumes);
         }
         // Only the elected replica gives records up. The others then copy that from it.
