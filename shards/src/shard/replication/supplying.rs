@@ -51,7 +51,13 @@ pub(super) fn supply_tail(
     let (log_start, end) = (partition.log_start(), partition.log_end());
     // A log that ends before removed tombstones has to be recopied, which only a follower does (rule R40).
     let first = log_start.max(partition.removal.removed);
+    // A hole may hide whole epochs, and segments may show wrong ones (rule R63). Such a log cannot tell whether the
+    // candidate's records are its own, so it neither has them truncated nor continues them.
+    let knows_epochs = !replicas.storage.has_unconfirmed_epochs(slot)
+        && partition.derived_end().is_none_or(|exact_end| from <= exact_end);
+    let nothing = RangeResponse { from, log_start, resumes: end, batches: Bytes::new() };
     let message = match last_epoch.map(|epoch| (epoch, partition.end_of_epoch(epoch))) {
+        _ if !knows_epochs => RepairMessage::RangeResponse(nothing),
         Some((epoch, Some(known))) if known.epoch < epoch || known.end < from => {
             RepairMessage::Diverges(known)
         }
@@ -59,16 +65,11 @@ pub(super) fn supply_tail(
             let want = RangeRequest { from, to: end, cleaned: Offset::ZERO, anchor: None };
             return supply(replicas, slot, to, want, true);
         }
-        // This log has no such epoch. If it is whole, it has none of the candidate's records.
+        // This log has no such epoch. If it has deleted nothing, it has none of the candidate's records.
         Some((epoch, None)) if log_start == Offset::ZERO => {
             RepairMessage::Diverges(EpochEnd { epoch, end: log_start })
         }
-        _ => RepairMessage::RangeResponse(RangeResponse {
-            from,
-            log_start,
-            resumes: end,
-            batches: Bytes::new(),
-        }),
+        _ => RepairMessage::RangeResponse(nothing),
     };
     if let Some(encoder) = core.streams.encoder_for(to.0) {
         encoder.repair(to.1, message);

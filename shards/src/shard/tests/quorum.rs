@@ -185,6 +185,38 @@ fn a_successor_drops_a_log_that_shares_no_epoch_with_the_better_one() {
 }
 
 #[test]
+fn a_successor_keeps_records_whose_epoch_lies_in_a_hole_of_the_better_log() {
+    let mut world = by_quorum(0);
+    // B gets all records of the first epoch, and never hears that they are committed.
+    world.held = [(B, A), (C, A)].into();
+    for number in 0..5 {
+        world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
+        world.written.push(numbered(number));
+    }
+    world.pass(MOMENT);
+    world.cut_off(B);
+    world.held.clear();
+    world.lead(A);
+    world.pass(SECOND);
+    // The journal gives up the file that has the first records.
+    for numbers in [5..40, 40..55, 55..70, 70..85] {
+        world.write_numbered(numbers);
+        world.verify(&[A, C]);
+    }
+    world.crash(&[C, A]);
+    world.files(C).remove(&FileName::Checkpoint);
+    world.damage_segment(C, &numbered(0), InjectedDamage::Removed);
+    world.cut_off.clear();
+    world.start_up(&[C]);
+    assert_eq!((world.leader(), world.replica(B, 0).high_watermark()), (B, Offset(0)));
+    assert_eq!(world.replica(C, 0).end_of_epoch(LeaderEpoch(0)), None);
+    world.pass(WAIT + 3 * SECOND);
+    assert_eq!((world.leader(), world.replica(B, 0).log_end()), (C, Offset(5)));
+    world.start_up(&[A]);
+    world.assert_whole();
+}
+
+#[test]
 fn a_successor_whose_source_falls_silent_waits_for_another() {
     let mut world = with_b_behind();
     let peers = ALL.map(|node| PeerCapabilities { may_lead: node != C, ..PeerCapabilities::new(node) });
