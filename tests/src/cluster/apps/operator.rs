@@ -79,6 +79,10 @@ pub async fn elect_other_than(env: &TaskEnv, partition: PartitionId, node: usize
         return;
     };
     let others = Vec::from_iter((0..state.replicas.len()).filter(|at| state.replicas[*at] != node_id(node)));
+    // An absence may leave a compacted partition with a single replica.
+    if others.is_empty() {
+        return;
+    }
     env.commit(prefer_another(partition, &state.replicas, env.pick(&others))).await;
 }
 
@@ -191,4 +195,44 @@ async fn evacuate(env: &TaskEnv, node: NodeId) -> Result<(), String> {
         env.commit(moves).await;
     }
     outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use highwater::metadata::command::{CreateTopic, Entry, RegisterNode};
+    use highwater::metadata::image::Image;
+    use highwater_shards::ids::{Revision, TopicId};
+
+    use super::*;
+    use crate::cluster::config;
+    use crate::config::Features;
+
+    fn apply(image: &mut Image, command: Command) {
+        image.apply(Revision(image.revision.0 + 1), &Entry { commands: vec![command] });
+    }
+
+    /// Whether an election away from node 0 is committed for a partition that is on these nodes.
+    fn elects(nodes: &[usize]) -> bool {
+        let (mut image, replicas) = (Image::default(), Vec::from_iter(nodes.iter().copied().map(node_id)));
+        for &node in &replicas {
+            apply(&mut image, Command::RegisterNode(RegisterNode { node, ..RegisterNode::default() }));
+            let epoch = image.nodes[&node].epoch;
+            apply(&mut image, Command::UnfenceNode { node, epoch });
+        }
+        let replicas = vec![replicas];
+        let new = CreateTopic { id: TopicId(1), name: "t".into(), replicas, ..CreateTopic::default() };
+        apply(&mut image, Command::CreateTopics(vec![new]));
+        let env = TaskEnv::new(&config::with(0, Features::default()));
+        *env.newest.borrow_mut() = image.into();
+        _ = elect_other_than(&env, env.partitions("t")[0], 0).now_or_never();
+        !env.effects.take().is_empty()
+    }
+
+    #[test]
+    fn an_election_needs_a_replica_on_another_node() {
+        assert!(!elects(&[0]));
+        assert!(elects(&[1]));
+        assert!(elects(&[0, 1]));
+    }
 }
