@@ -255,7 +255,23 @@ impl Rewriter {
         self.running.as_ref().filter(|r| r.waits == RewriteWait::No).map(|r| r.paused_until)
     }
 
+    /// Continues the rewrite until it ends or has to wait.
     pub fn step(
+        &mut self,
+        core: &mut StorageCore,
+        agenda: &mut Agenda,
+        damages: &mut Damages,
+        scrubber: &mut Scrubber,
+        replicas: &dyn ReplicationStateSource,
+    ) {
+        self.step_once(core, agenda, damages, scrubber, replicas);
+        // A cancellation or a batch from memory issues no operation. Batches from memory soon fill a write, which does.
+        while self.due().is_some_and(|at| at <= core.now) {
+            self.step_once(core, agenda, damages, scrubber, replicas);
+        }
+    }
+
+    fn step_once(
         &mut self,
         core: &mut StorageCore,
         agenda: &mut Agenda,

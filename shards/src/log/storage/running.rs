@@ -126,6 +126,7 @@ impl Storage {
         if self.core.is_recovering() && self.core.space.is_known() {
             self.with_recovery(StorageRecovery::step);
         }
+        let was_rewriting = self.rewriter.slot().is_some();
         let has_woken = self.give_turns(replicas);
         self.finish_shutdown();
         if self.core.is_over() {
@@ -138,6 +139,10 @@ impl Storage {
         let journal_end = |core: &StorageCore| core.journal.as_ref().map(|journal| journal.last_lsn());
         let before = journal_end(&self.core);
         let op = self.poll_journal_op(now).or_else(|| self.core.io.pop()).or_else(|| self.poll_reader_op());
+        if was_rewriting && self.rewriter.slot().is_none() && op.is_none() && self.core.events.is_empty() {
+            // The jobs that wait for a rewrite had their turns before it ended, and nothing makes the caller poll again.
+            return self.poll_logical_op(now, replicas);
+        }
         // The journal may have sealed a chunk that it cannot write yet, which the jobs have not seen.
         self.turns.was_idle = !has_woken && before == journal_end(&self.core) && !self.core.holds_moves();
         op

@@ -139,3 +139,32 @@ fn files_of_an_earlier_larger_size_are_evacuated_too() {
     idle(&mut rig, 200);
     assert_eq!(adopted(&rig), []);
 }
+
+#[test]
+fn a_rewrite_that_ends_or_is_given_up_leaves_no_deadline_in_the_past() {
+    let mut rig = with_survivors(1);
+    let damaged = *adopted(&rig).last().unwrap();
+    rig.disk.files.get_mut(&FileName::Segment(damaged)).unwrap().content[64 * 1024..].fill(0);
+    for _ in 0..20_000 {
+        rig.wait(5);
+        if !rig.disk.in_flight.is_empty() {
+            let event = rig.disk.complete(0);
+            rig.storage.handle(rig.now, event);
+        }
+        // `Rig::drain` would hide such a deadline, because it handles timeouts until none is due.
+        loop {
+            while let Some(op) = rig.storage.poll_op(rig.now, &rig.known) {
+                rig.disk.submit(op);
+            }
+            if rig.storage.poll_event().is_none() {
+                break;
+            }
+        }
+        let due = match rig.storage.rewriter.slot() {
+            Some(_) => rig.storage.rewriter.due(),
+            None => rig.storage.agenda.evacuator.due(&rig.storage.core),
+        };
+        assert!(due.is_none_or(|at| at > rig.now), "due at {due:?}, and it is {:?}", rig.now);
+    }
+    assert_eq!(adopted(&rig), [damaged]);
+}
