@@ -28,6 +28,8 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 /// The pause before offsets are fetched again that an open transaction may still change.
 const FETCH_RETRY: Duration = Duration::from_millis(50);
+/// How long an assignment waits for the leader epoch of a committed offset. One from another cluster may never come.
+const EPOCH_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause after the coordinator has refused the member.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 /// Rebalance timeout: how long the program may take to release revoked partitions. After that, the coordinator takes
@@ -51,6 +53,12 @@ pub(super) struct GroupMemberTask {
     committing: Option<(MergedCommits, bool)>,
     /// Whether the member has left because the program does not read.
     is_absent: bool,
+    /// Since when an assignment waits for the leader epoch of a committed offset.
+    behind_since: Option<Instant>,
+}
+
+fn fetched_offsets(answer: &OffsetFetchResponse, partitions: &[u32]) -> Vec<(u32, Option<u64>)> {
+    partitions.iter().map(|partition| (*partition, fetched_offset(answer, *partition))).collect()
 }
 
 fn new_id(env: &HandleEnv) -> Result<String> {
@@ -93,6 +101,7 @@ impl GroupMemberTask {
             due: env.now(),
             committing: None,
             is_absent: false,
+            behind_since: None,
         })
     }
 
@@ -266,12 +275,13 @@ impl GroupMemberTask {
 
     /// Notifies the program of assigned or revoked partitions.
     async fn reconcile(&mut self) -> Result<(), CoordinatorFailure> {
+        let behind_since = self.behind_since.take();
         match self.membership.next() {
             Some(AssignmentStep::Revoke(partitions)) => {
                 self.member.tell(|state| state.holdings.revoke(&partitions))
             }
             Some(AssignmentStep::Assign(partitions)) => {
-                let offsets = self.committed(&partitions).await;
+                let offsets = self.starting_offsets(&partitions, behind_since).await;
                 let offsets = offsets.inspect_err(|_| self.membership.defer_assignment(&partitions))?;
                 self.member.tell(|state| {
                     offsets
@@ -345,9 +355,37 @@ impl GroupMemberTask {
 
     /// Returns the committed offset of each of these partitions. Fails while a transaction may still change one.
     async fn committed(&mut self, partitions: &[u32]) -> Result<Vec<(u32, Option<u64>)>, CoordinatorFailure> {
-        let request = offset_fetch(&self.member, Some((self.id.clone(), self.membership.epoch)), partitions);
-        let answer = self.call(request).await?;
-        Ok(partitions.iter().map(|partition| (*partition, fetched_offset(&answer, *partition))).collect())
+        let answer = self.fetch_offsets(partitions).await?;
+        Ok(fetched_offsets(&answer, partitions))
+    }
+
+    async fn fetch_offsets(&mut self, partitions: &[u32]) -> Result<OffsetFetchResponse, CoordinatorFailure> {
+        self.call(offset_fetch(&self.member, Some((self.id.clone(), self.membership.epoch)), partitions))
+            .await
+    }
+
+    /// Like [`Self::committed`], but also fails while the metadata is older than one of the commits. It would name a
+    /// deposed leader, whose log may end before the offset, and the member would go back to that end.
+    async fn starting_offsets(
+        &mut self,
+        partitions: &[u32],
+        behind_since: Option<Instant>,
+    ) -> Result<Vec<(u32, Option<u64>)>, CoordinatorFailure> {
+        let answer = self.fetch_offsets(partitions).await?;
+        let mut returned = answer.groups.iter().flat_map(|group| &group.topics).flat_map(|of| &of.partitions);
+        let is_behind = returned.any(|of| {
+            of.committed_leader_epoch > self.member.leader_epoch(of.partition_index.cast_unsigned())
+        });
+        let now = self.env.now();
+        let since = behind_since.unwrap_or(now);
+        if is_behind && now.since(since) < EPOCH_WAIT_MAX {
+            self.behind_since = Some(since);
+            self.env.mark_metadata_stale();
+            return Err(CoordinatorFailure::Passing(
+                "the metadata lacks the leader epoch of a commit".into(),
+            ));
+        }
+        Ok(fetched_offsets(&answer, partitions))
     }
 
     /// Tries the oldest commits once.
@@ -359,6 +397,7 @@ impl GroupMemberTask {
         let partition = |(partition, offset): (&u32, &u64)| OffsetCommitRequestPartition {
             partition_index: partition.cast_signed(),
             committed_offset: i64::try_from(*offset).unwrap_or(i64::MAX),
+            committed_leader_epoch: self.member.leader_epoch(*partition),
             ..OffsetCommitRequestPartition::default()
         };
         let (name, partitions) = (self.member.topic.to_string(), offsets.iter().map(partition).collect());

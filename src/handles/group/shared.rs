@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
-use highwater_shards::ids::TopicId;
+use highwater_shards::ids::{PartitionIndex, TopicId};
 use highwater_shards::time::Instant;
 use tokio::sync::{Notify, watch};
 
@@ -16,6 +16,7 @@ use super::attendance::Attendance;
 use super::holdings::{Consumed, Ending, Holdings, Unfit};
 use crate::handle::{Error, ErrorKind, Pending, Reason, Result};
 use crate::handle_env::HandleEnv;
+use crate::link::leadership;
 use crate::stop::{AcceptedWork, SharedOutcome, Undone};
 
 /// How long a commit is repeated, and a request to leave.
@@ -104,6 +105,13 @@ impl Member {
     /// Commits name their topic, so a new topic of that name would get the old one's offsets.
     pub(super) fn check_topic(&self) -> Result<()> {
         self.env.image().topic_by_id(self.topic_id).map(drop).ok_or_else(|| Error::deleted(&self.topic))
+    }
+
+    /// Returns a partition's leader epoch in this process's metadata, or -1 if the partition is not there. The member has
+    /// read from no later leader, so commits carry this epoch (KIP-320).
+    pub fn leader_epoch(&self, partition: u32) -> i32 {
+        let known = leadership(&self.env.image(), self.topic_id, PartitionIndex(partition));
+        known.map_or(-1, |(_, epoch)| epoch.wire())
     }
 
     fn refusal(&self, kind: ErrorKind, partition: u32, unfit: Unfit) -> Error {

@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::metadata::groups::request::{
+    Caller, CommitOffsets, Committed, FetchOffsets, GroupReply, GroupRequest,
+};
 
 /// Polls `group` until it owns the given number of partitions and has read at least the given number of records.
 /// Commits the records and returns their values.
@@ -70,4 +73,43 @@ fn members_share_the_partitions_and_go_on_after_the_last_commit() {
     engine.stop().expect("a clean end");
     assert_eq!(first.next().wait().unwrap_err().kind(), ErrorKind::Stopped);
     std::fs::remove_dir_all(&folder).unwrap();
+}
+
+/// Returns what the group `readers` has committed in `t/0`.
+fn stored_offset(engine: &Engine) -> Committed {
+    let fetch = FetchOffsets { group: "readers".into(), ..FetchOffsets::default() };
+    let reply = engine.client().ask_blocking(Request::Group(GroupRequest::FetchOffsets(fetch)));
+    let Some(Reply::Group(GroupReply::FetchOffsets(Ok(topics)))) = &reply else { panic!("{reply:?}") };
+    topics[0].1[0].1.clone().expect("an offset")
+}
+
+#[test]
+fn a_member_waits_for_the_leader_epoch_of_the_last_commit() {
+    with_topic("commit-epoch", |engine| {
+        engine.producer("t").open().unwrap().publish(Record::new("old")).wait().unwrap();
+        let mut member = engine.group("readers", "t").join().unwrap();
+        assert_eq!(read_until(&mut member, &mut BTreeSet::new(), 1, 1), ["old"]);
+        member.leave().wait().unwrap();
+        let stored = stored_offset(engine);
+        assert!(stored.leader_epoch >= 0, "{stored:?}");
+
+        // Another member has read on from a leader that this node has not heard of.
+        let ahead = Committed { offset: 2, leader_epoch: stored.leader_epoch + 1, ..stored };
+        let commit = CommitOffsets {
+            caller: Caller { group: "readers".into(), generation: -1, member: String::new(), instance: None },
+            topics: vec![("t".into(), vec![(0, ahead)])],
+            knows_missing_groups: true,
+        };
+        let reply = engine.client().ask_blocking(Request::Group(GroupRequest::CommitOffsets(commit)));
+        assert!(matches!(reply, Some(Reply::Group(GroupReply::CommitOffsets(Ok(()))))), "{reply:?}");
+        let mut member = engine.group("readers", "t").join().unwrap();
+        let early = member.next().wait_for(Duration::from_secs(2));
+        assert!(early.is_none(), "{early:?}");
+
+        // That leader never comes, as if the offset were from another cluster.
+        let event = member.next().wait_for(CHANGE_TIMEOUT).expect("the wait ends");
+        assert!(matches!(event, Ok(GroupEvent::Assigned(_))), "{event:?}");
+        let error = member.next().wait_for(CHANGE_TIMEOUT).expect("an error").unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::PastEnd));
+    });
 }
