@@ -55,9 +55,16 @@ pub(super) fn supply_tail(
     // candidate's records are its own, so it neither has them truncated nor continues them.
     let knows_epochs = !replicas.storage.has_unconfirmed_epochs(slot)
         && partition.derived_end().is_none_or(|exact_end| from <= exact_end);
+    // A node that may not lead cannot take over instead, and is unsure until another leads. So it continues a log whose
+    // last record it has.
+    let has_last = from.0.checked_sub(1).map(Offset).is_none_or(|last| {
+        partition.epoch_of(last) == last_epoch
+            && !replicas.holes(slot).iter().any(|hole| hole.contains(&last))
+    });
+    let must_supply = has_last && !core.peers.may_be_successor(partition.node());
     let nothing = RangeResponse { from, log_start, resumes: end, batches: Bytes::new() };
     let message = match last_epoch.map(|epoch| (epoch, partition.end_of_epoch(epoch))) {
-        _ if !knows_epochs => RepairMessage::RangeResponse(nothing),
+        _ if !knows_epochs && !must_supply => RepairMessage::RangeResponse(nothing),
         Some((epoch, Some(known))) if known.epoch < epoch || known.end < from => {
             RepairMessage::Diverges(known)
         }

@@ -217,6 +217,29 @@ fn a_successor_keeps_records_whose_epoch_lies_in_a_hole_of_the_better_log() {
 }
 
 #[test]
+fn a_successor_copies_from_a_rebuilt_log_whose_node_may_not_lead() {
+    let mut world = by_quorum(0);
+    // The journal gives up the file that has the first records.
+    for numbers in [0..40, 40..55, 55..70, 70..85] {
+        world.write_numbered(numbers);
+        world.verify(&ALL);
+    }
+    world.held.insert((A, B));
+    world.write_numbered(85..88);
+    world.crash(&[C, A]);
+    world.held.clear();
+    world.files(C).remove(&FileName::Checkpoint);
+    world.start_up(&[C]);
+    for node in [B, C] {
+        let peers = ALL.map(|node| PeerCapabilities { may_lead: node != C, ..PeerCapabilities::new(node) });
+        world.direct(node, ShardCommand::Peers(peers.into()));
+    }
+    world.pass(WAIT + 3 * SECOND);
+    assert!(leads(&world, B));
+    assert_eq!(world.consume().unwrap(), world.written);
+}
+
+#[test]
 fn a_successor_whose_source_falls_silent_waits_for_another() {
     let mut world = with_b_behind();
     let peers = ALL.map(|node| PeerCapabilities { may_lead: node != C, ..PeerCapabilities::new(node) });
