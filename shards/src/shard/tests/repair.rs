@@ -185,6 +185,8 @@ fn a_hole_at_the_start_is_not_taken_for_a_deletion_if_its_records_were_never_com
     world.start_up(&ALL);
     world.pass(5 * SECOND);
     assert_eq!(ALL.map(|node| world.ends(node, 0).0), [0; 3]);
+    // It would look the same if the first records were deleted, and the other replicas had lost everything.
+    assert_eq!(world.repair_stats(A).set_aside_offsets, 100);
     world.write("other");
     world.assert_whole();
 }
