@@ -350,7 +350,7 @@ impl Records {
         batches.0.push_back((BatchHeader { records, ..*header }, plain.split_to(bytes)));
         header.records -= records;
         let (from, topic) = (std::mem::replace(&mut self.from, next), Arc::clone(&self.topic));
-        Some(Self { topic, batches, from, next, epochs: SmallVec::new(), read_by: None, ..*self })
+        Some(Self { topic, batches, from, next, epochs: self.epochs.clone(), read_by: None, ..*self })
     }
 
     /// Whether there is nothing to deliver: the read was empty, or held only transaction markers and aborted records.

@@ -8,7 +8,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use highwater_shards::ids::{LeaderEpoch, Offset};
+
 use crate::consumer::{Origin, Start};
+
+/// A commit that lags behind the delivered records by more leader epochs names none.
+const EPOCHS_MAX: usize = 16;
 
 /// How far the handing over of a partition has come.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,6 +54,8 @@ struct Holding {
     /// The number of transactions under way that commit an offset here.
     claims: usize,
     gap: Option<Gap>,
+    /// The leader epochs of the delivered offsets, in their order.
+    epochs: Vec<(LeaderEpoch, Range<u64>)>,
 }
 
 /// Consecutive records of one partition, as far as their commit is concerned.
@@ -131,6 +138,7 @@ impl Holdings {
             lost_from: None,
             claims: 0,
             gap: None,
+            epochs: Vec::new(),
         };
         self.held.insert(partition, holding);
         self.has_changed = true;
@@ -234,6 +242,28 @@ impl Holdings {
             holding.resume = Start::Offset(from).into();
         }
         Some(holding.reading)
+    }
+
+    /// Notes the leader epochs of delivered `offsets`, each given with its first offset. They replace all later ones.
+    pub fn note_epochs(&mut self, partition: u32, offsets: Range<u64>, epochs: &[(LeaderEpoch, Offset)]) {
+        let Some(Holding { epochs: known, .. }) = self.held.get_mut(&partition) else { return };
+        for &(epoch, first) in epochs.iter().filter(|(_, first)| first.0 < offsets.end) {
+            let start = first.0.max(offsets.start);
+            known.retain_mut(|(_, span)| {
+                span.end = span.end.min(start);
+                span.start < span.end
+            });
+            let start = known.pop_if(|(last, _)| *last == epoch).map_or(start, |(_, span)| span.start);
+            known.push((epoch, start..offsets.end));
+        }
+        known.drain(..known.len().saturating_sub(EPOCHS_MAX));
+    }
+
+    /// Returns the leader epoch that a commit of `next` carries (KIP-320): that of the offset before it, or -1. With a
+    /// later one, librdkafka would commit nothing until it has read a record of that epoch.
+    pub fn epoch_before(&self, partition: u32, next: u64) -> i32 {
+        let mut known = self.held.get(&partition).into_iter().flat_map(|holding| &holding.epochs);
+        known.find(|(_, span)| span.start < next && next <= span.end).map_or(-1, |(epoch, _)| epoch.wire())
     }
 
     /// Notes that the program moves the position, which also settles a gap. Returns whether it has the partition.
@@ -364,6 +394,19 @@ mod tests {
         assert_eq!(holdings.offset_after(0, &first), 40);
         holdings.seek(0, Start::Earliest);
         assert_eq!(holdings.offset_after(0, &first), 30);
+    }
+
+    #[test]
+    fn a_commit_carries_the_leader_epoch_of_the_record_before_it() {
+        let mut holdings = holding_one();
+        let read = [(LeaderEpoch(1), Offset(10)), (LeaderEpoch(4), Offset(25))];
+        holdings.note_epochs(0, 10..20, &read);
+        holdings.note_epochs(0, 20..30, &read);
+        let epochs = [10, 11, 25, 26, 30, 31].map(|next| holdings.epoch_before(0, next));
+        assert_eq!(epochs, [-1, 1, 1, 4, 4, -1]);
+        // An election has cut the log at 22.
+        holdings.note_epochs(0, 22..24, &[(LeaderEpoch(5), Offset(22))]);
+        assert_eq!([22, 24, 30].map(|next| holdings.epoch_before(0, next)), [1, 5, -1]);
     }
 
     #[test]

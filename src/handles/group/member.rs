@@ -397,7 +397,7 @@ impl GroupMemberTask {
         let partition = |(partition, offset): (&u32, &u64)| OffsetCommitRequestPartition {
             partition_index: partition.cast_signed(),
             committed_offset: i64::try_from(*offset).unwrap_or(i64::MAX),
-            committed_leader_epoch: self.member.leader_epoch(*partition),
+            committed_leader_epoch: self.member.epoch_before(*partition, *offset),
             ..OffsetCommitRequestPartition::default()
         };
         let (name, partitions) = (self.member.topic.to_string(), offsets.iter().map(partition).collect());

@@ -321,7 +321,9 @@ impl Group {
             }
             let mut records = read?;
             // The partition may have been lost just now.
-            if let Some(reading) = self.member.lock().holdings.deliver(records.partition(), records.from.0) {
+            let (partition, holdings) = (records.partition(), &mut self.member.lock().holdings);
+            if let Some(reading) = holdings.deliver(partition, records.from.0) {
+                holdings.note_epochs(partition, records.from.0..records.next_offset(), &records.epochs);
                 let (group, topic) = (Arc::clone(&self.member.group), self.member.topic_id);
                 records.read_by = Some(GroupTopic { group, topic, reading });
                 return Poll::Ready(Ok(GroupEvent::Records(records)));

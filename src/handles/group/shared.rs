@@ -107,11 +107,15 @@ impl Member {
         self.env.image().topic_by_id(self.topic_id).map(drop).ok_or_else(|| Error::deleted(&self.topic))
     }
 
-    /// Returns a partition's leader epoch in this process's metadata, or -1 if the partition is not there. The member has
-    /// read from no later leader, so commits carry this epoch (KIP-320).
+    /// Returns a partition's leader epoch in this process's metadata, or -1 if the partition is not there.
     pub fn leader_epoch(&self, partition: u32) -> i32 {
         let known = leadership(&self.env.image(), self.topic_id, PartitionIndex(partition));
         known.map_or(-1, |(_, epoch)| epoch.wire())
+    }
+
+    /// Returns the leader epoch that a commit of the offset `next` carries.
+    pub fn epoch_before(&self, partition: u32, next: u64) -> i32 {
+        self.lock().holdings.epoch_before(partition, next)
     }
 
     fn refusal(&self, kind: ErrorKind, partition: u32, unfit: Unfit) -> Error {

@@ -305,7 +305,7 @@ impl Attempt {
         let partitions = input.offsets().into_iter().map(|(index, next)| TxnOffsetCommitRequestPartition {
             partition_index: index.cast_signed(),
             committed_offset: next.cast_signed(),
-            committed_leader_epoch: input.member.leader_epoch(index),
+            committed_leader_epoch: input.member.epoch_before(index, next),
             ..Default::default()
         });
         let topic = TxnOffsetCommitRequestTopic {

@@ -212,7 +212,7 @@ pub struct CommitOffsets {
 pub struct Committed {
     /// Offset of the next record that the group will consume.
     pub offset: i64,
-    /// The leader epoch of the last record before the offset, or a later one; -1 if it is not known.
+    /// The leader epoch of the last record before the offset; -1 if it is not known.
     pub leader_epoch: i32,
     /// Opaque text that the client stores with the offset.
     pub metadata: String,
