@@ -33,6 +33,8 @@ const HANDOVER_RETRY: Duration = Duration::from_millis(500);
 /// How long a leader with a hole tries to repair it before it passes the lead to a whole replica. Most repairs are over
 /// sooner, and clients then need no new leader.
 pub(super) const RESIGN_AFTER: Duration = Duration::from_secs(1);
+/// The least time that a candidate with unconfirmed epochs gives the running replicas to answer, if they are near.
+const EPOCHS_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Candidacies {
@@ -200,6 +202,11 @@ impl Candidacies {
                 .quorum
                 .as_ref()
                 .is_some_and(|quorum| quorum.answers_needed(assignment.isr.len()) > 1);
+        // A follower may be proven and elected before its leader's epochs have arrived (rule R63).
+        let needs_epochs = partition.compares
+            && core.peers.all_support_handover()
+            && replicas.storage.has_unconfirmed_epochs(slot);
+        let must_ask = must_ask || needs_epochs;
         let pending_veto = match partition.veto {
             Some(Veto::Raised(by)) if !leads && partition.trust != ReplicaTrust::LossAccepted => {
                 Some(PendingVeto::new(by, partition))
@@ -227,7 +234,7 @@ impl Candidacies {
         let begins = (!leads && own.lacks_producer_state)
             || (!has_won && (must_ask || is_doubted || pending_veto.is_some()));
         if begins && !self.all.contains_key(&slot) {
-            self.begin(core, slot, assignment.partition, pending_veto);
+            self.begin(core, slot, assignment.partition, pending_veto, needs_epochs);
         }
         let candidate = self.all.get_mut(&slot);
         let is_candidate = candidate.is_some();
@@ -248,10 +255,12 @@ impl Candidacies {
         slot: Slot,
         partition: PartitionId,
         pending_veto: Option<PendingVeto>,
+        needs_epochs: bool,
     ) {
         marks::reach(RareBranch::CandidateStands);
         let elected = self.elected.remove(&partition);
         let (elr, wait) = elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
+        let wait = if needs_epochs { wait.max(EPOCHS_WAIT + 3 * core.slack) } else { wait };
         let wait = if pending_veto.is_some() { VETO_WAIT + 3 * core.slack } else { wait };
         self.stand(slot, LeaderCandidate { pending_veto, ..LeaderCandidate::new(elr, core.now + wait) });
     }
@@ -472,9 +481,15 @@ impl Candidacies {
         tracing::debug!("{}: {verdict:?} of {voters:?}", replicas.named(replicas.partitions[slot].id));
         let candidate = self.all.get_mut(&slot).expect("it was just found");
         candidate.is_best = verdict == ElectionVerdict::Best(voters[0].node);
+        // A proven log wins without any answer, but would then have nobody to ask for epochs (rule R63).
+        let awaits_epochs = candidate_wait == CandidateWait::Waiting
+            && replicas.storage.has_unconfirmed_epochs(slot)
+            && candidate.answers.is_empty()
+            && voters[1..].iter().any(|voter| voter.is_running);
         match verdict {
             ElectionVerdict::Wait => Decision::Pending,
             ElectionVerdict::Stuck => Decision::Stuck,
+            ElectionVerdict::Best(_) if awaits_epochs => Decision::Pending,
             ElectionVerdict::Best(_) if candidate.is_best => Decision::Best(voters),
             ElectionVerdict::Best(node) => {
                 let answer =

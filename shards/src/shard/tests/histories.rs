@@ -175,6 +175,37 @@ fn a_log_that_is_rebuilt_from_such_a_segment_takes_the_epochs_of_another_replica
 }
 
 #[test]
+fn a_rebuilt_log_that_is_elected_before_its_leaders_epochs_arrive_asks_again() {
+    for down in [&[][..], &[B]] {
+        println!("{down:?} down");
+        let (mut world, copies) = with_older_copies();
+        world.crash(&[A]);
+        world.files(A).remove(&FileName::Checkpoint);
+        world.files(A).extend(copies.into_iter().take(1));
+        world.held = [(A, B), (B, A)].into();
+        world.start_up(&[A]);
+        // A and B take turns, so A enters the ISR while the answer to its question is held.
+        for direction in [(A, B), (B, A)].into_iter().cycle().take(200) {
+            world.held = [direction].into();
+            world.pass(Duration::from_millis(10));
+            if world.state.isr.contains(&A) {
+                break;
+            }
+        }
+        assert!(world.state.isr.contains(&A));
+        assert_eq!(world.replica(A, 0).epoch_of(Offset(15)), Some(LeaderEpoch(0)));
+        world.break_streams(A);
+        world.held.clear();
+        world.lead(A);
+        world.crash(down);
+        world.pass(5 * SECOND);
+        assert_eq!(world.consume().unwrap(), world.written);
+        world.start_up(down);
+        world.assert_whole();
+    }
+}
+
+#[test]
 fn a_replica_that_has_crashed_before_its_first_checkpoint_still_tells_its_epochs() {
     let mut world = World::new(RecordLocation::Segments, 15);
     let copies = truncate_on_a(&mut world, "<old>", |world| world.write_numbered(15..45));
