@@ -160,3 +160,17 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let many = counts.seeds_with_three_faults_at_once;
     assert!(many * 10 >= counts.seeds, "a tenth of the seeds has three kinds of faults at once, not {many}");
 }
+
+/// Checks that the operator gives up a forced removal which the cluster accepts and then has to refuse.
+///
+/// 1. A `replicated` partition has two replicas and `min.insync.replicas=2`. Node A dies, and enters the ELR.
+/// 2. The removal of node A is accepted, because node B has all records.
+/// 3. Node B loses power before node A has left the Raft group. Only node A is now known to have all records.
+#[test]
+fn a_forced_removal_ends_when_its_node_becomes_the_only_holder() {
+    let job = RunParams { node: NodeKind::Cluster, ..RunParams::of_seed(USER_SEEDS.start + 1_147_775_944) };
+    let RunOutcome { violation, counts, .. } = job.run(false);
+    assert_eq!(violation, None, "{job}");
+    let removals = (counts.forced_removals, counts.refused_removals);
+    assert_eq!(removals, (1, 1), "{job}: the situation was not reached");
+}

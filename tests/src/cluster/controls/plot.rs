@@ -295,7 +295,14 @@ impl ControlPlanes {
         cx.judge.tell(|| format!("the operator is told {result:?}"));
         let plot = self.plot.as_mut().expect("only its operator asks");
         let Some(OperatorStep::Ask(change)) = plot.steps.front() else { return Ok(()) };
-        if plot.step.is_accepted.is_some() || result.as_ref().is_err_and(|error| error.try_again) {
+        // The cluster abandons an accepted removal if the other holders of a partition fail before the node has left.
+        // After any other refusal, an accepted removal still has to finish.
+        let is_only_holder = |node| self.oracle.newest().partitions_only_on(node).next().is_some();
+        let is_abandoned = plot.step.is_accepted == Some(true)
+            && result.is_err()
+            && matches!(change, Change::RemoveByForce(node) if is_only_holder(*node));
+        let is_decided = plot.step.is_accepted.is_some() && !is_abandoned;
+        if is_decided || result.as_ref().is_err_and(|error| error.try_again) {
             return Ok(());
         }
         plot.step.is_accepted = Some(result.is_ok());
