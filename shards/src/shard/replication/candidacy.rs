@@ -55,6 +55,8 @@ struct LeaderCandidate {
     answers: Vec<HeldSubscription>,
     overdue_at: Instant,
     accepts_loss: bool,
+    /// Whether it would lead already if its epochs were confirmed (rule R63).
+    only_needs_epochs: bool,
     /// Whether its log is the best, so that it leads once it is repaired.
     is_best: bool,
     /// The request to pass the lead on. It may be granted as long as the partition epoch lasts, so until then the
@@ -93,6 +95,7 @@ impl LeaderCandidate {
             answers: Vec::new(),
             overdue_at,
             accepts_loss: false,
+            only_needs_epochs: false,
             is_best: false,
             handover: None,
             tail: TailCopy::default(),
@@ -206,7 +209,6 @@ impl Candidacies {
         let needs_epochs = partition.compares
             && core.peers.all_support_handover()
             && replicas.storage.has_unconfirmed_epochs(slot);
-        let must_ask = must_ask || needs_epochs;
         let pending_veto = match partition.veto {
             Some(Veto::Raised(by)) if !leads && partition.trust != ReplicaTrust::LossAccepted => {
                 Some(PendingVeto::new(by, partition))
@@ -231,10 +233,12 @@ impl Candidacies {
         let can_compare = partition.compares && core.peers.all_support_handover();
         let is_doubted = !leads && (own.is_suspect || (can_compare && !own.is_proven));
         let has_won = partition.veto == Some(Veto::Upheld) || awaits_history;
-        let begins = (!leads && own.lacks_producer_state)
+        let must_compare = (!leads && own.lacks_producer_state)
             || (!has_won && (must_ask || is_doubted || pending_veto.is_some()));
+        let begins = must_compare || (!has_won && needs_epochs);
         if begins && !self.all.contains_key(&slot) {
             self.begin(core, slot, assignment.partition, pending_veto, needs_epochs);
+            self.all.get_mut(&slot).expect("it stands").only_needs_epochs = !must_compare;
         }
         let candidate = self.all.get_mut(&slot);
         let is_candidate = candidate.is_some();
@@ -426,7 +430,13 @@ impl Candidacies {
         candidate_wait: CandidateWait,
     ) -> ElectionVerdict {
         let Some(quorum) = &replicas.partitions[slot].quorum else {
-            return election::decide(voters, candidate_wait);
+            // A proven log has all that is committed, so it does not wait for a longer one on a fenced node.
+            let suffices = self.all[&slot].only_needs_epochs
+                && voters[0].log_info.is_some_and(|own| own.is_proven && !own.is_beyond_repair);
+            return match election::decide(voters, candidate_wait) {
+                ElectionVerdict::Wait if suffices => ElectionVerdict::Best(voters[0].node),
+                verdict => verdict,
+            };
         };
         let needed = quorum.answers_needed(self.leads[&slot].isr.len());
         match election::decide_by_quorum(voters, needed, candidate_wait) {

@@ -174,26 +174,32 @@ fn a_log_that_is_rebuilt_from_such_a_segment_takes_the_epochs_of_another_replica
     }
 }
 
+/// Returns a cluster in which A is in the ISR with the epochs of an older copy, and still waits for its leader's.
+fn with_a_proven_but_unconfirmed() -> World {
+    let (mut world, copies) = with_older_copies();
+    world.crash(&[A]);
+    world.files(A).remove(&FileName::Checkpoint);
+    world.files(A).extend(copies.into_iter().take(1));
+    world.held = [(A, B), (B, A)].into();
+    world.start_up(&[A]);
+    // A and B take turns, so A enters the ISR while the answer to its question is held.
+    for direction in [(A, B), (B, A)].into_iter().cycle().take(200) {
+        world.held = [direction].into();
+        world.pass(Duration::from_millis(10));
+        if world.state.isr.contains(&A) {
+            break;
+        }
+    }
+    assert!(world.state.isr.contains(&A));
+    assert_eq!(world.replica(A, 0).epoch_of(Offset(15)), Some(LeaderEpoch(0)));
+    world
+}
+
 #[test]
 fn a_rebuilt_log_that_is_elected_before_its_leaders_epochs_arrive_asks_again() {
     for down in [&[][..], &[B]] {
         println!("{down:?} down");
-        let (mut world, copies) = with_older_copies();
-        world.crash(&[A]);
-        world.files(A).remove(&FileName::Checkpoint);
-        world.files(A).extend(copies.into_iter().take(1));
-        world.held = [(A, B), (B, A)].into();
-        world.start_up(&[A]);
-        // A and B take turns, so A enters the ISR while the answer to its question is held.
-        for direction in [(A, B), (B, A)].into_iter().cycle().take(200) {
-            world.held = [direction].into();
-            world.pass(Duration::from_millis(10));
-            if world.state.isr.contains(&A) {
-                break;
-            }
-        }
-        assert!(world.state.isr.contains(&A));
-        assert_eq!(world.replica(A, 0).epoch_of(Offset(15)), Some(LeaderEpoch(0)));
+        let mut world = with_a_proven_but_unconfirmed();
         world.break_streams(A);
         world.held.clear();
         world.lead(A);
@@ -203,6 +209,23 @@ fn a_rebuilt_log_that_is_elected_before_its_leaders_epochs_arrive_asks_again() {
         world.start_up(down);
         world.assert_whole();
     }
+}
+
+#[test]
+fn a_proven_log_that_needs_epochs_does_not_wait_for_a_fenced_replica_with_a_longer_log() {
+    let mut world = with_a_proven_but_unconfirmed();
+    world.cut_off(B);
+    world.produce(Acks::Leader, keyed("uncommitted")).unwrap();
+    // B answers first.
+    world.held = [(C, A)].into();
+    world.state.isr.retain(|&node| node != B);
+    world.fence(B);
+    world.lead(A);
+    world.cut_off.clear();
+    world.pass(SECOND);
+    world.held.clear();
+    world.pass(10 * SECOND);
+    assert_eq!(world.consume().unwrap(), world.written);
 }
 
 #[test]
