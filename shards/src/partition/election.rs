@@ -21,6 +21,20 @@ pub(crate) struct ElectionReplica {
     pub log_info: Option<ReplicaLogInfo>,
 }
 
+impl ElectionReplica {
+    /// Leaves out what its log says is deleted or committed only up to a mirror's `floor`. A log that ends before the
+    /// floor lacks nothing there, since it is restarted at the floor before it leads (rule R73).
+    pub fn above_floor(self, floor: Offset) -> Self {
+        let above = |offset: Offset| if offset > floor { offset } else { Offset::ZERO };
+        let log_info = self.log_info.map(|log| ReplicaLogInfo {
+            log_start: above(log.log_start),
+            high_watermark: above(log.high_watermark),
+            ..log
+        });
+        Self { log_info, ..self }
+    }
+}
+
 /// How long the elected replica has waited for answers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum CandidateWait {

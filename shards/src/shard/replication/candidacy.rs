@@ -429,6 +429,9 @@ impl Candidacies {
         voters: &[ElectionReplica],
         candidate_wait: CandidateWait,
     ) -> ElectionVerdict {
+        let floor = replicas.partitions[slot].copy.as_ref().map_or(Offset::ZERO, |copy| copy.floor);
+        let voters: Vec<ElectionReplica> = voters.iter().map(|voter| voter.above_floor(floor)).collect();
+        let voters = voters.as_slice();
         let Some(quorum) = &replicas.partitions[slot].quorum else {
             // A proven log has all that is committed, so it does not wait for a longer one on a fenced node.
             let suffices = self.all[&slot].only_needs_epochs

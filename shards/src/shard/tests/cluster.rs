@@ -124,7 +124,8 @@ impl Cluster {
         } else {
             Shard::new(config, Echo { is_ready: true })
         };
-        let mut rig = Rig::of(shard.with_histories(super::tiers::HISTORIES), files, self.now());
+        let shard = shard.with_histories(super::tiers::HISTORIES).with_copies(super::copies::role);
+        let mut rig = Rig::of(shard, files, self.now());
         rig.run_disk();
         self.rigs.insert(at, rig);
     }

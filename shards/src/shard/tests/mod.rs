@@ -4,6 +4,7 @@
 mod catching_up;
 mod cluster;
 mod comparing;
+mod copies;
 mod damage;
 mod drains;
 mod elections;
