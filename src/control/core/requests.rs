@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::placement::Placement;
-use highwater_metadata::request::{Refusal, Reply, Request, Why};
+use highwater_metadata::request::{MirrorRequest, Refusal, Reply, Request, Why};
 use highwater_metadata::security::SecurityChange;
 use highwater_metadata::topic_config::TopicDefaults;
 use highwater_shards::ids::{Map, NodeId, ProducerEpoch, Revision};
@@ -238,7 +238,8 @@ impl ControlRequests {
             }
             plan
         });
-        if may_be_stale && (plan.params.validate_only || plan.has_results()) {
+        let trusts_image = plan.params.validate_only || plan.has_results() || changes_copy(&asked.request);
+        if may_be_stale && trusts_image {
             (asked.plan, part.needs_barrier) = (None, true);
             return false;
         }
@@ -414,6 +415,13 @@ impl ControlRequests {
             out.reply(asked.requester, reply);
         }
     }
+}
+
+/// Whether a mirror changes a topic. Only the plan checks that the topic is still copied: the commands are like a
+/// client's, so a promoted topic takes them.
+fn changes_copy(request: &Request) -> bool {
+    matches!(request, Request::Mirror(asked)
+        if matches!(**asked, MirrorRequest::Grow(_) | MirrorRequest::Configure(_)))
 }
 
 /// Whether this kind of request is retried automatically until it succeeds.

@@ -1,5 +1,9 @@
 //! Tests of requests to a node whose image (its copy of the metadata) is behind the committed metadata log.
 
+use highwater_metadata::mirrors::{CopyNote, CopyState, MirrorChange, MirrorSpec, TopicCopy};
+use highwater_metadata::request::MirrorRequest;
+use highwater_shards::ids::Offset;
+
 use super::*;
 
 const OTHER: NodeId = NodeId(2);
@@ -58,6 +62,43 @@ fn a_change_is_not_skipped_because_a_stale_image_has_it_already() {
     world.run();
     assert_eq!(refusals(&world.reply(2).unwrap()), [None]);
     assert_eq!(world.control.image().cluster_config, before);
+}
+
+#[test]
+fn a_mirror_with_a_stale_image_changes_no_promoted_topic() {
+    let more = MorePartitions { topic: "a".into(), total: 2, assignment: Vec::new() };
+    let changes = vec![ConfigChange { key: "retention.ms".into(), op: ConfigOp::Set("1".into()) }];
+    let settings = AlterConfig { resource: ConfigResource::Topic("a".into()), changes };
+    for request in [MirrorRequest::Grow(more), MirrorRequest::Configure(settings)] {
+        let mut world = follower();
+        let before = world.control.image().topic("a").unwrap().clone();
+        let (id, first_epoch) = (before.partition_id(PartitionIndex(0)), before.partitions[0].leader_epoch);
+        let (incarnation, feature_level) = (Incarnation(2), FeatureLevel::HIGHEST);
+        let other = RegisterNode { node: OTHER, incarnation, feature_level, ..RegisterNode::default() };
+        let (mirror, state) = (Some("m".into()), CopyState::Copying);
+        let copy = TopicCopy { mirror, source_id: TopicId(3), first_epoch, state };
+        world.commit_of_another(vec![
+            Command::RegisterNode(other),
+            Command::SetFeatureLevel(FeatureLevel::MIRRORS),
+            Command::Mirror(MirrorChange::Define(MirrorSpec { name: "m".into(), ..MirrorSpec::default() })),
+            Command::Mirror(MirrorChange::Adopt(id.topic, copy)),
+        ]);
+        world.run();
+        assert!(world.control.image().mirrors.is_read_only(id.topic));
+
+        world.ask(1, Request::Mirror(Box::new(request)));
+        let promotion = [
+            MirrorChange::Promote { topics: vec![id.topic], accepts_loss: false },
+            MirrorChange::Note(id, first_epoch, CopyNote::End(Offset::ZERO)),
+            MirrorChange::Note(id, first_epoch, CopyNote::Sealed),
+        ];
+        world.commit_of_another(promotion.map(Command::Mirror).into());
+        assert!(!world.control.image().mirrors.is_read_only(id.topic));
+        world.run();
+        assert_eq!(refusals(&world.reply(1).unwrap()), [Some(Why::InvalidRequest)]);
+        let after = world.control.image().topic("a").unwrap();
+        assert_eq!((after.partitions.len(), &after.config), (1, &before.config));
+    }
 }
 
 #[test]
