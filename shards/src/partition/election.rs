@@ -169,6 +169,25 @@ pub(crate) fn decide_by_quorum(
     ElectionVerdict::Best(best.node)
 }
 
+/// Like [`decide_by_quorum`], with a mirror's `floor`. An elected log that is empty at the floor already is what a best
+/// log that ends before it would become (rule R73). It can copy nothing from that log, whose node may be unable to lead.
+pub(crate) fn decide_by_quorum_at_floor(
+    voters: &[ElectionReplica],
+    needed: usize,
+    candidate_wait: CandidateWait,
+    floor: Offset,
+) -> ElectionVerdict {
+    let above: Vec<ElectionReplica> = voters.iter().map(|voter| voter.above_floor(floor)).collect();
+    let is_restarted = voters[0].log_info.is_some_and(|own| own.log_start == floor && own.log_end == floor);
+    let ends_before = |node| answers(voters).any(|(voter, log)| voter.node == node && log.log_end < floor);
+    match decide_by_quorum(&above, needed, candidate_wait) {
+        ElectionVerdict::Best(node) if is_restarted && ends_before(node) => {
+            ElectionVerdict::Best(voters[0].node)
+        }
+        verdict => verdict,
+    }
+}
+
 /// Returns the replicas that have answered, each with its log.
 fn answers(
     voters: &[ElectionReplica],
@@ -280,6 +299,18 @@ mod tests {
     fn the_joined_epoch_outranks_the_epoch_of_the_last_record() {
         let joined = ReplicaLogInfo { joined: Some(LeaderEpoch(3)), ..log(1, 10) };
         assert_eq!(verdict([Some(log(2, 12)), Some(joined), None], CandidateWait::Waiting), best(2));
+    }
+
+    #[test]
+    fn by_quorum_a_log_restarted_at_the_floor_does_not_wait_for_one_that_ends_before_it() {
+        let floor = Offset(15);
+        let restarted =
+            ReplicaLogInfo { log_start: floor, high_watermark: floor, last_epoch: None, ..log(1, 15) };
+        let mut all = voters([suspect(restarted), Some(log(2, 10)), Some(log(2, 10))]);
+        (all[1].may_lead, all[2].may_lead) = (false, false);
+        assert_eq!(decide_by_quorum_at_floor(&all, 2, CandidateWait::Overdue, floor), best(1));
+        all[1].log_info = Some(log(3, 20));
+        assert_eq!(decide_by_quorum_at_floor(&all, 2, CandidateWait::Overdue, floor), best(2));
     }
 
     #[test]

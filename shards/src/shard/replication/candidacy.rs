@@ -430,21 +430,20 @@ impl Candidacies {
         candidate_wait: CandidateWait,
     ) -> ElectionVerdict {
         let floor = replicas.partitions[slot].copy.as_ref().map_or(Offset::ZERO, |copy| copy.floor);
-        let voters: Vec<ElectionReplica> = voters.iter().map(|voter| voter.above_floor(floor)).collect();
-        let voters = voters.as_slice();
+        let above: Vec<ElectionReplica> = voters.iter().map(|voter| voter.above_floor(floor)).collect();
         let Some(quorum) = &replicas.partitions[slot].quorum else {
             // A proven log has all that is committed, so it does not wait for a longer one on a fenced node.
             let suffices = self.all[&slot].only_needs_epochs
                 && voters[0].log_info.is_some_and(|own| own.is_proven && !own.is_beyond_repair);
-            return match election::decide(voters, candidate_wait) {
+            return match election::decide(&above, candidate_wait) {
                 ElectionVerdict::Wait if suffices => ElectionVerdict::Best(voters[0].node),
                 verdict => verdict,
             };
         };
         let needed = quorum.answers_needed(self.leads[&slot].isr.len());
-        match election::decide_by_quorum(voters, needed, candidate_wait) {
+        match election::decide_by_quorum_at_floor(voters, needed, candidate_wait, floor) {
             ElectionVerdict::Wait if quorum.allows_loss && candidate_wait == CandidateWait::Overdue => {
-                election::decide(voters, candidate_wait)
+                election::decide(&above, candidate_wait)
             }
             verdict => verdict,
         }
