@@ -275,6 +275,36 @@ fn r36_the_acknowledgement_of_a_joining_follower_commits_nothing() {
     }
 }
 
+/// A follower joins the epoch only when the answer to its subscription arrives. Until then, its log would lose a comparison
+/// to a shorter one of an epoch in between.
+#[test]
+fn r36_a_subscription_commits_nothing_without_fsync_either() {
+    for quorum in [Some(Quorum::new(Some(2), 2, Vec::new())), None] {
+        let mut partition = leader(0, EPOCHS, 30, 6);
+        partition.config.durability = Durability::Replicated;
+        partition.quorum = quorum;
+        assert_eq!(ask(&mut partition, 6, 30, Some(5)), ACCEPTED);
+        partition.flushed(Instant::ZERO, Offset(30));
+        assert_eq!(partition.high_watermark(), Offset::ZERO, "{:?}", partition.quorum);
+        let ends = Ends { log: Offset(30), flushed: Offset::ZERO };
+        partition.on_follower_progress(Instant::ZERO, THEM, NODE_EPOCH, ends, Offset::ZERO);
+        assert_eq!(partition.high_watermark(), Offset(30), "{:?}", partition.quorum);
+    }
+}
+
+#[test]
+fn r36_a_subscription_alone_does_not_bring_a_follower_into_the_isr() {
+    let mut partition = replica(0, EPOCHS, 30);
+    assign_with_isr(&mut partition, US, 6, &[US]);
+    partition.config.durability = Durability::Replicated;
+    assert_eq!(ask(&mut partition, 6, 30, Some(5)), ACCEPTED);
+    let status = |_| Some(isr::NodeStatus { epoch: NODE_EPOCH, eligible: true });
+    assert!(partition.propose_isr(Instant::ZERO, None, status).is_none());
+    let ends = Ends { log: Offset(30), flushed: Offset::ZERO };
+    partition.on_follower_progress(Instant::ZERO, THEM, NODE_EPOCH, ends, Offset::ZERO);
+    assert!(partition.propose_isr(Instant::ZERO, None, status).is_some());
+}
+
 /// Returns the header of a batch of two records.
 fn header(base: u64, epoch: u32) -> BatchHeader {
     let mut out = bytes::BytesMut::new();

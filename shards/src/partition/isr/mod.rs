@@ -141,6 +141,8 @@ struct ReplicaProgress {
     /// Acknowledgements from older leader epochs do not count, because those records may still be truncated. Nor do
     /// those from older broker epochs, because a restart may lose records.
     ends: Ends,
+    /// Whether `ends` comes from a subscription that no acknowledgement has followed yet.
+    awaits_ack: bool,
     log_start: Offset,
     registration: Option<RegistrationEpoch>,
     /// When the replica was last caught up to the leader's log end; `None` if never in this leader epoch.
@@ -159,6 +161,12 @@ struct ReplicaProgress {
 impl ReplicaProgress {
     fn counts(&self) -> bool {
         self.in_sync || self.proposed
+    }
+
+    /// Returns the end that counts for a commit. A subscription does not count, because the follower has not joined the
+    /// leader epoch when it subscribes (rule R36).
+    fn acked_end(&self, durability: Durability) -> Offset {
+        if self.awaits_ack { Offset::ZERO } else { self.ends.of(durability) }
     }
 
     /// Whether this follower is at the leader's log end, or was there within the last `lag_max` (rule R5). Do not call
@@ -198,6 +206,7 @@ impl InSync {
                 in_sync,
                 proposed: in_sync,
                 ends: Ends::default(),
+                awaits_ack: false,
                 log_start: Offset::ZERO,
                 registration: None,
                 caught_up: in_sync.then_some(now),
@@ -296,13 +305,14 @@ impl InSync {
 
     /// Resets a follower's progress when it subscribes. `log` is the follower's log end offset, up to which its log
     /// matches the leader's. Earlier progress is discarded, because the node may have restarted and lost records
-    /// (KIP-903). No record counts as flushed until the follower acknowledges the flush.
+    /// (KIP-903). No record counts for a commit until the follower acknowledges it.
     pub fn on_subscribed(&mut self, node: NodeId, registration: RegistrationEpoch, log: Offset) {
         if let Some(replica) = self.get_mut(node) {
             replica.ends = Ends { log, flushed: Offset::ZERO };
             replica.log_start = Offset::ZERO;
             replica.registration = Some(registration);
             replica.advanced = None;
+            replica.awaits_ack = true;
         }
     }
 
@@ -321,6 +331,7 @@ impl InSync {
         let Some(replica) = self.get_mut(node).filter(|r| r.registration == Some(registration)) else {
             return;
         };
+        replica.awaits_ack = false;
         if ends.log > replica.ends.log {
             (replica.ends.log, replica.advanced) = (ends.log, Some(now));
         }
@@ -386,7 +397,7 @@ impl InSync {
     /// Returns the smallest end offset in the maximal ISR (committed plus proposed members). `durability` selects
     /// flushed ends or in-memory ends.
     pub fn common_end(&self, durability: Durability) -> Option<Offset> {
-        self.replicas.iter().filter(|r| r.counts()).map(|r| r.ends.of(durability)).min()
+        self.replicas.iter().filter(|r| r.counts()).map(|r| r.acked_end(durability)).min()
     }
 
     /// Returns the log end offset of `node` if that node can serve a read at `offset`, otherwise `None`. To serve the
@@ -438,7 +449,7 @@ impl InSync {
         }
         let this = self.this;
         for r in self.replicas.iter_mut().filter(|r| !r.in_sync) {
-            let reached = r.ends.of(threshold.durability);
+            let reached = r.acked_end(threshold.durability);
             r.is_ready = r.registration.is_some()
                 && reached >= threshold.epoch_start
                 && r.is_receiving(now, threshold.log_end)
@@ -451,7 +462,7 @@ impl InSync {
         };
         let enters = |r: &ReplicaProgress| {
             r.is_ready
-                && r.ends.of(threshold.durability) >= threshold.high_watermark
+                && r.acked_end(threshold.durability) >= threshold.high_watermark
                 && r.log_start >= self.log_start
         };
         let proposed = |r: &ReplicaProgress| if r.in_sync { stays(r) } else { enters(r) };

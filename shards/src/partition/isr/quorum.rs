@@ -13,7 +13,7 @@ impl InSync {
         wanted: Option<usize>,
         durability: Durability,
     ) -> Offset {
-        let ends = || self.replicas.iter().filter(|r| members(r)).map(|r| r.ends.of(durability));
+        let ends = || self.replicas.iter().filter(|r| members(r)).map(|r| r.acked_end(durability));
         let copies = ends().count().min(wanted.unwrap_or(usize::MAX));
         // A partition has few replicas, so counting is faster than sorting them.
         let reached = ends().filter(|&end| ends().filter(|&other| other >= end).count() >= copies).max();
