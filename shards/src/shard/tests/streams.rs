@@ -3,7 +3,9 @@
 use super::cluster::*;
 use super::*;
 use crate::mail::ReadEnds;
-use crate::stream::{Encoder, FromFollower, FromLeader, Hello, Messages, Subscribe, VERSION};
+use crate::stream::{
+    Encoder, FromFollower, FromLeader, Handle, Hello, Messages, Refusal, Subscribe, VERSION,
+};
 
 fn quorum(isr_min: u32) -> PartitionConfig {
     PartitionConfig { isr_min, ..PartitionConfig::default() }
@@ -70,6 +72,36 @@ fn a_follower_finds_the_shard_that_owns_the_partition() {
     cluster.run();
     assert_eq!(cluster.rigs.get_mut(&at(A)).unwrap().base(token), Some(0));
     cluster.assert_same(100, 1);
+}
+
+#[test]
+fn a_follower_that_is_redirected_while_its_acknowledgement_waits_goes_on_acknowledging() {
+    let replication = ReplicationConfig { unsent_bytes_max: 1000, ..Default::default() };
+    let mut cluster = Cluster::with(replication, u64::MAX);
+    // This shard sends the follower back. Without it the dial would fail, and the follower would begin afresh.
+    let shard = ShardId(1);
+    cluster.start((A, shard), BTreeMap::new());
+    cluster.tell_nodes();
+    cluster.assign_only(100, A, 1, &[A, B, C], quorum(2), &[A]);
+    cluster.assign(0, A, 1, &[A, B, C], quorum(2));
+    cluster.stuck.insert(B);
+    let waiting = (0..200_u64).find(|_| {
+        let token = cluster.append(A, 0, "a");
+        cluster.base(A, token).is_none()
+    });
+    let waiting = waiting.expect("B defers an acknowledgement");
+    cluster.stuck.clear();
+    let conn = between(&cluster, on(B), on(A))[0];
+    let mut encoder = Encoder::default();
+    encoder.from_leader(FromLeader::Refused { handle: Handle(1), reason: Refusal::Moved { shard } });
+    let frame = Bytes::from(encoder.take().unwrap().concat()).slice(4..);
+    cluster.rig(B).handle(Input::Peer(PeerInput::Frame { conn, frame }));
+    cluster.settle();
+    assert!(!cluster.wires.contains_key(&conn), "the old stream is closed");
+    assert_eq!(between(&cluster, on(B), on(A)).len(), 1, "B has come back");
+    let token = cluster.append(A, 0, "b");
+    assert_eq!(cluster.base(A, token), Some(waiting + 1));
+    cluster.assert_same(0, waiting + 2);
 }
 
 #[test]

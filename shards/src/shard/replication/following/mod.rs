@@ -236,7 +236,8 @@ impl Following {
     /// Handles a lost connection to a leader's shard. Schedules a reconnect, after which every partition replicated
     /// from that shard is requested again.
     pub fn on_link_lost(&mut self, core: &mut ReplicationCore, id: LeaderLinkId, conn: ConnId) {
-        self.deferred_acks.remove(&conn);
+        // A partition that has left the link meanwhile would owe its acknowledgement for ever, and send no other.
+        self.on_sent(conn);
         for slot in self.links.on_lost(core, id, conn) {
             if let Some(followed) = self.followed.get_mut(&slot) {
                 followed.is_accepted = false;
