@@ -41,7 +41,7 @@ pub(super) struct LeaderRole {
 /// could lose a later comparison of logs, so they are not committed (rule R36).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EpochJoin {
-    /// The replicas do not compare their logs.
+    /// The replicas do not compare their logs, or nothing waits for the disk.
     Unneeded,
     /// The journal write with this sequence number will say so.
     Flushing(u64),
@@ -283,7 +283,9 @@ impl Partition {
         }
         let has_joined = |end: &Offset| match leader.join {
             // A follower that is still joining acknowledges one offset less (rule R36), which may lie within a batch.
-            EpochJoin::Unneeded if self.quorum.is_none() => end.plus(1) != leader.epoch_start,
+            EpochJoin::Unneeded if self.quorum.is_none() && !self.compares => {
+                end.plus(1) != leader.epoch_start
+            }
             EpochJoin::Flushing(_) => false,
             EpochJoin::Unneeded | EpochJoin::Durable => *end >= leader.epoch_start,
         };

@@ -293,6 +293,18 @@ fn r36_a_subscription_commits_nothing_without_fsync_either() {
 }
 
 #[test]
+fn r36_a_follower_below_the_epoch_start_commits_nothing_without_fsync_either() {
+    let mut partition = leader(0, EPOCHS, 30, 6);
+    (partition.config.durability, partition.compares) = (Durability::Replicated, true);
+    assert_eq!(ask(&mut partition, 6, 20, None), ACCEPTED);
+    for (log, committed) in [(20, 0), (30, 30)] {
+        let ends = Ends { log: Offset(log), flushed: Offset::ZERO };
+        partition.on_follower_progress(Instant::ZERO, THEM, NODE_EPOCH, ends, Offset::ZERO);
+        assert_eq!(partition.high_watermark(), Offset(committed));
+    }
+}
+
+#[test]
 fn r36_a_subscription_alone_does_not_bring_a_follower_into_the_isr() {
     let mut partition = replica(0, EPOCHS, 30);
     assign_with_isr(&mut partition, US, 6, &[US]);

@@ -58,6 +58,23 @@ fn a_leader_that_waits_to_join_commits_once_it_has_room_although_the_durability_
 }
 
 #[test]
+fn followers_that_still_know_fsync_have_joined_when_their_leader_commits_without_it() {
+    let mut world = World::new(RecordLocation::Journal, 1);
+    world.slow_disks.extend([B, C]);
+    world.produce(Acks::Leader, keyed("older")).unwrap();
+    world.pass(SECOND / 20);
+    world.lead(A);
+    world.deaf = [B, C].into();
+    world.state.config.durability = Durability::Replicated;
+    world.publish();
+    world.pass(SECOND / 20);
+    assert_eq!(world.ends(A, 0), (0, 2, 2));
+    for node in [B, C] {
+        assert_eq!(world.replica(node, 0).joined_epoch(), Some(world.state.leader_epoch), "{node}");
+    }
+}
+
+#[test]
 fn a_log_that_diverges_stays_as_it_is_and_out_of_sync_until_its_journal_has_room() {
     for start in [0, 3, 5] {
         let mut world = World::new(RecordLocation::Journal, 2);

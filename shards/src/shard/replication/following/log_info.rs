@@ -112,20 +112,22 @@ impl Following {
             }
         }
         let (epoch, has_quorum) = (partition.follower()?.epoch, partition.quorum.is_some());
-        // Without `fsync` nothing waits for the disk, but an election by quorum needs the joined epoch all the same.
-        if partition.durability() == Durability::Replicated
+        // A log that was emptied has forgotten an earlier mark.
+        let has_joined = partition.joined_epoch() >= Some(epoch);
+        if !has_joined {
+            followed.join = None;
+        }
+        // Without `fsync` nothing waits for the disk, and the leader may learn of that setting first (rule R36).
+        if (!has_joined || partition.durability() == Durability::Replicated)
             && followed.epoch_start.is_some_and(|start| start <= ends.log)
         {
             partition.join(epoch);
         }
-        // A log that was emptied has no record to show for the epoch, and has forgotten an earlier mark.
+        // A log that was emptied has no record to show for the epoch.
         let is_bare = has_quorum
             && flushed_end == ends.log
             && followed.epoch_start.is_some_and(|start| start <= flushed_end)
             && partition.position().1.is_none();
-        if is_bare && partition.joined_epoch() < Some(epoch) {
-            followed.join = None;
-        }
         // Behind the start of the epoch, a record shows that the log has joined it (rule R36).
         if (followed.epoch_start == Some(flushed_end) || is_bare)
             && flushed_end > Offset::ZERO
