@@ -127,8 +127,12 @@ impl FeatureLevel {
     /// node without the sources of mirrors serves no copy.
     #[doc(hidden)]
     pub const RECOPIES: Self = Self(15);
+    /// At this level and above, a mirror changes the partitions and settings of a copy with commands of its own, which a
+    /// promoted topic refuses.
+    #[doc(hidden)]
+    pub const COPY_CHANGES: Self = Self(16);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(15);
+    pub const HIGHEST: Self = Self(16);
 }
 
 impl Default for FeatureLevel {

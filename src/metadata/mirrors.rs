@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, TopicId};
+use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, TopicId};
 use highwater_shards::mail::copy::{CopyPhase, CopyRole};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::command::{CreatePartitions, SetTopicConfig};
 use crate::stored_map::read_map;
 use crate::wildcards::is_chosen;
 
@@ -231,6 +232,14 @@ pub enum MirrorChange {
         first_epoch: LeaderEpoch,
         partitions: u32,
     },
+    /// Adds partitions to a topic, unless it is not copied any more. Needs feature level 16.
+    Grow {
+        /// The proposing node and the number of replica sets that it has staged, if `more` has only the last ones.
+        staged: Option<(NodeId, u32)>,
+        more: CreatePartitions,
+    },
+    /// Changes settings of a topic, unless it is not copied any more. Needs feature level 16.
+    Configure(SetTopicConfig),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -260,6 +269,8 @@ impl MirrorChange {
             Self::Delete(text) | Self::Strand(_, text) | Self::Note(.., CopyNote::Failed(text)) => text.len(),
             Self::Adopt(_, copy) => copy.mirror.as_deref().map_or(0, str::len),
             Self::Promote { topics, .. } => 19 * topics.len(),
+            Self::Grow { more, .. } => more.weight(),
+            Self::Configure(set) => set.weight(),
             Self::Note(..) | Self::NextOffsetsRound | Self::Recopy { .. } => 0,
         }
     }

@@ -417,8 +417,8 @@ impl ControlRequests {
     }
 }
 
-/// Whether a mirror changes a topic. Only the plan checks that the topic is still copied: the commands are like a
-/// client's, so a promoted topic takes them.
+/// Whether a mirror changes a topic. Below feature level 16, only the plan checks that the topic is still copied: the
+/// commands are like a client's, so a promoted topic takes them.
 fn changes_copy(request: &Request) -> bool {
     matches!(request, Request::Mirror(asked)
         if matches!(**asked, MirrorRequest::Grow(_) | MirrorRequest::Configure(_)))

@@ -50,9 +50,38 @@ pub(super) fn request(plan: &mut RequestPlan, request: &MirrorRequest, context: 
             };
             step.attach(Command::Mirror(MirrorChange::Adopt(id, copy.clone())));
         }
-        MirrorRequest::Grow(more) => create::partitions(plan, from_ref(more), context),
-        MirrorRequest::Configure(alter) => configs::alter(plan, from_ref(alter), context),
+        MirrorRequest::Grow(more) => {
+            create::partitions(plan, from_ref(more), context);
+            require_copying(plan, context.image);
+        }
+        MirrorRequest::Configure(alter) => {
+            configs::alter(plan, from_ref(alter), context);
+            require_copying(plan, context.image);
+        }
     }
+}
+
+/// Replaces a client's commands by those that only a copy takes, because a promotion may be committed before them. While
+/// a node lacks the feature level for these, the mirror goes on with a client's commands.
+fn require_copying(plan: &mut RequestPlan, image: &Image) {
+    if image.supported_level() < FeatureLevel::COPY_CHANGES {
+        return;
+    }
+    for step in &mut plan.steps {
+        // A mirror's request names one topic.
+        let change = match &step.command {
+            Command::CreatePartitions(all) => MirrorChange::Grow { staged: None, more: all[0].clone() },
+            Command::GrowStaged { by, staged, more } => {
+                MirrorChange::Grow { staged: Some((*by, *staged)), more: more.clone() }
+            }
+            Command::SetTopicConfig(all) => MirrorChange::Configure(all[0].clone()),
+            _ => continue,
+        };
+        let command = Command::Mirror(change);
+        step.encoded_bytes += command.weight() - step.command.weight();
+        step.command = command;
+    }
+    plan.raise_level(std::iter::once(FeatureLevel::COPY_CHANGES), image);
 }
 
 /// Only its mirror changes the partitions and the copied settings of a copy, and only until it is promoted.

@@ -26,7 +26,8 @@ impl Image {
         if self.feature_level < FeatureLevel::MIRRORS {
             return conflict("the cluster's feature level is too low for mirrors");
         }
-        delta.cluster = true;
+        // These two report what they change, so that a repeated or refused one stays out of the log.
+        delta.cluster |= !matches!(change, MirrorChange::Grow { .. } | MirrorChange::Configure(_));
         match change {
             MirrorChange::Define(spec) => return self.define_mirror(spec),
             MirrorChange::Delete(name) => return self.delete_mirror(name),
@@ -40,6 +41,21 @@ impl Image {
             &MirrorChange::Recopy { topic, source_id, first_epoch, partitions } => {
                 return self.recopy(topic, (source_id, first_epoch), partitions as usize, delta);
             }
+            MirrorChange::Grow { staged, more } => {
+                // The staged sets go even if the change is refused.
+                let sets = match *staged {
+                    Some((by, count)) => {
+                        self.take_staged_sets(by, more.topic, count, &more.replicas, delta)?
+                    }
+                    None => more.replicas.clone(),
+                };
+                self.check_copy_change(more.topic)?;
+                return self.create_partitions(more, &sets, delta);
+            }
+            MirrorChange::Configure(set) => {
+                self.check_copy_change(set.topic)?;
+                return self.set_topic_config(set, delta);
+            }
             MirrorChange::NextOffsetsRound => {
                 self.mirrors.offsets_round = self.mirrors.offsets_round.saturating_add(1)
             }
@@ -47,6 +63,18 @@ impl Image {
                 self.mirrors.topics[topic].state = CopyState::Stranded(why.as_str().into());
             }
             MirrorChange::Strand(..) => return conflict("the topic is not promoted"),
+        }
+        Ok(())
+    }
+
+    /// The plan has checked the phase too, but a promotion may have been committed since.
+    fn check_copy_change(&self, id: TopicId) -> Result<(), Refusal> {
+        let name = &self.topic_by_id(id).ok_or_else(|| unknown(id))?.name;
+        if self.feature_level < FeatureLevel::COPY_CHANGES {
+            return conflict("the cluster's feature level is too low for this change of a copy");
+        }
+        if self.mirrors.phase(id) != Some(CopyPhase::Copying) {
+            return Err(Refusal::new(Why::InvalidRequest, format!("topic '{name}' is not copied any more")));
         }
         Ok(())
     }

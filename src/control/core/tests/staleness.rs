@@ -66,6 +66,19 @@ fn a_change_is_not_skipped_because_a_stale_image_has_it_already() {
 
 #[test]
 fn a_mirror_with_a_stale_image_changes_no_promoted_topic() {
+    promote_amid_changes_of_a_mirror(|_| {});
+}
+
+#[test]
+fn a_promotion_that_commits_after_the_barrier_refuses_the_change_of_a_mirror() {
+    promote_amid_changes_of_a_mirror(|world| {
+        assert!(world.commit(), "the barrier");
+        assert!(world.proposals.iter().any(|(_, entry)| !entry.commands.is_empty()), "the change");
+    });
+}
+
+/// A mirror asks for a change of its copy. Once `meanwhile` has run, another node's promotion is committed.
+fn promote_amid_changes_of_a_mirror(meanwhile: fn(&mut World)) {
     let more = MorePartitions { topic: "a".into(), total: 2, assignment: Vec::new() };
     let changes = vec![ConfigChange { key: "retention.ms".into(), op: ConfigOp::Set("1".into()) }];
     let settings = AlterConfig { resource: ConfigResource::Topic("a".into()), changes };
@@ -87,6 +100,7 @@ fn a_mirror_with_a_stale_image_changes_no_promoted_topic() {
         assert!(world.control.image().mirrors.is_read_only(id.topic));
 
         world.ask(1, Request::Mirror(Box::new(request)));
+        meanwhile(&mut world);
         let promotion = [
             MirrorChange::Promote { topics: vec![id.topic], accepts_loss: false },
             MirrorChange::Note(id, first_epoch, CopyNote::End(Offset::ZERO)),

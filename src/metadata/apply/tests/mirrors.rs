@@ -36,6 +36,15 @@ fn promote(accepts_loss: bool) -> MirrorChange {
     MirrorChange::Promote { topics: vec![HELD.topic], accepts_loss }
 }
 
+fn grow(staged: Option<(NodeId, u32)>) -> MirrorChange {
+    let more = CreatePartitions { topic: HELD.topic, first: PartitionIndex(1), replicas: vec![vec![ME]] };
+    MirrorChange::Grow { staged, more }
+}
+
+fn configure(name: &str, value: &str) -> MirrorChange {
+    MirrorChange::Configure(SetTopicConfig { topic: HELD.topic, changes: vec![set(name, value)] })
+}
+
 impl World {
     fn mirroring() -> Self {
         let mut world = Self::upgraded(1);
@@ -153,4 +162,50 @@ fn mirrors_keep_their_bytes() {
     let stored = snapshot::encode(&world.0);
     assert!(stored.ends_with(&[&[1][..], &spec, &[1], &copy, &[1, 244, 3, 0, 1, 2, 6, 0, 0, 0, 1]].concat()));
     assert_eq!(snapshot::decode(&stored).unwrap(), world.0);
+}
+
+#[test]
+fn changes_of_a_copy_keep_their_bytes() {
+    let topic = HELD.topic;
+    let changes: [(_, &[u8]); 4] = [
+        (
+            MirrorChange::Recopy { topic, source_id: TopicId(4), first_epoch: FIRST, partitions: 2 },
+            &[7, 244, 3, 4, 9, 2],
+        ),
+        (grow(None), &[8, 0, 244, 3, 1, 1, 1, 1]),
+        (grow(Some((NodeId(2), 5))), &[8, 1, 2, 5, 244, 3, 1, 1, 1, 1]),
+        (configure("x", "5"), &[9, 244, 3, 1, 1, b'x', 0, 1, b'5']),
+    ];
+    for (change, body) in changes {
+        let entry = Entry { commands: vec![Command::Mirror(change)] };
+        assert_eq!(entry.encode()[16..], [&[1, 37][..], body].concat());
+    }
+}
+
+#[test]
+fn staged_partitions_are_added_only_to_a_topic_that_is_still_copied() {
+    for is_promoted in [false, true] {
+        let mut world = World::mirroring();
+        assert!(!world.takes(grow(None)), "the level is too low");
+        world.apply(Command::SetFeatureLevel(FeatureLevel::COPY_CHANGES));
+        world.apply(Command::Stage(Stage { by: ME, topic: HELD.topic, at: 0, replicas: vec![vec![ME]; 2] }));
+        if is_promoted {
+            assert!(world.takes(promote(false)));
+            assert!(world.notes(CopyNote::End(Offset(4))) && world.notes(CopyNote::Sealed));
+        }
+        assert!(world.0.staged(ME).is_some());
+        assert_eq!(world.takes(grow(Some((ME, 2)))), !is_promoted);
+        assert_eq!(world.0.partition_count(), if is_promoted { 1 } else { 4 });
+        assert!(world.0.staged(ME).is_none(), "the staged sets go either way");
+    }
+}
+
+#[test]
+fn a_repeated_or_refused_setting_of_a_copy_changes_nothing() {
+    let mut world = World::mirroring();
+    world.apply(Command::SetFeatureLevel(FeatureLevel::COPY_CHANGES));
+    for (value, is_change) in [("5", true), ("5", false), ("x", false)] {
+        let (delta, _) = world.apply(Command::Mirror(configure("retention.ms", value)));
+        assert_eq!(delta.is_empty(), !is_change, "{value}");
+    }
 }
