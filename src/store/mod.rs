@@ -42,7 +42,7 @@
 //! | log entries with `Declare`, `PassLead` or `FenceInOutage`, from feature level 13 on | 2 | 3c59d99 |
 //! | log entries with `Mirror`, and groups' offsets with a mirror's leader epoch, from feature level 14 on | 2 | 7d5373b |
 //! | log entries with `Recopy`, from feature level 15 on, and a copy's audit as a negative time | 2 | 2be7788 |
-//! | log entries with a mirror's `Grow` or `Configure`, from feature level 16 on | 2 | after 429a35c |
+//! | log entries with a mirror's `Grow` or `Configure`, from feature level 16 on | 2 | ff70383 |
 //! | metadata snapshot | 3 | 4281d30 |
 //! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //! | snapshot with the key-value store, from feature level 4 on | 5 | 9c36dd8 |
