@@ -87,9 +87,12 @@ impl DiskAccount {
 
     /// Returns when the next trial is due, if the disk is in doubt.
     pub fn trial_due(&self) -> Option<Instant> {
-        let is_in_doubt = self.has_refused.load(Relaxed)
-            || self.shortage().is_some()
-            || self.granted_bytes_max.load(Relaxed) < u64::MAX;
+        let has_shortage = self.shortage().is_some();
+        // Only a trial makes a refusal count, so the pause after the last shortage must not delay it.
+        if self.has_refused.load(Relaxed) && !has_shortage {
+            return Some(Instant::ZERO);
+        }
+        let is_in_doubt = has_shortage || self.granted_bytes_max.load(Relaxed) < u64::MAX;
         is_in_doubt.then(|| Instant::ZERO + Duration::from_nanos(self.next_trial_nanos.load(Relaxed)))
     }
 

@@ -242,6 +242,23 @@ fn a_hidden_quota_counts_as_a_full_disk_until_a_deletion_or_until_it_is_raised()
 }
 
 #[test]
+fn a_refusal_just_after_a_successful_trial_counts_at_once() {
+    let mut node = Node::new(0, true);
+    node.rig.disk.hides_size = true;
+    let space = node.rig.space.clone().unwrap();
+    space.doubt();
+    node.rig.storage.core.space.measure_soon();
+    node.settle();
+    assert!(!node.rig.storage.is_below_floor(), "the trial has ended the doubt");
+    let tried_at = node.rig.now;
+    node.take_free_space();
+    node.fill(10, 0);
+    assert_eq!(node.rig.now, tried_at);
+    assert_eq!(space.shortage(), Some(Shortage::Quota));
+    assert!(node.rig.storage.is_below_floor());
+}
+
+#[test]
 fn a_deletion_behind_a_refused_write_of_the_journal_gets_the_reserve() {
     let mut node = Node::new(1, true);
     node.fill(10, 12 * FILE_BYTES as u64);
