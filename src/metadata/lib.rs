@@ -58,6 +58,7 @@ pub mod snapshot;
 mod stored_map;
 #[doc(hidden)]
 pub mod tiers;
+mod topic_changes;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod topic_config;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -7,8 +7,8 @@ use highwater_shards::mail::copy::{CopyPhase, CopyRole};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use crate::command::{CreatePartitions, SetTopicConfig};
 use crate::stored_map::read_map;
+use crate::topic_changes::{CreatePartitions, SetTopicConfig};
 use crate::wildcards::is_chosen;
 
 pub const MIRRORS_MAX: usize = 16;
