@@ -169,8 +169,12 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
 #[test]
 fn a_forced_removal_ends_when_its_node_becomes_the_only_holder() {
     let job = RunParams { node: NodeKind::Cluster, ..RunParams::of_seed(USER_SEEDS.start + 1_147_775_944) };
-    let RunOutcome { violation, counts, .. } = job.run(false);
-    assert_eq!(violation, None, "{job}");
-    let removals = (counts.forced_removals, counts.refused_removals);
-    assert_eq!(removals, (1, 1), "{job}: the situation was not reached");
+    // Any change of timing moves the power loss, so the job's cluster and plot meet other faults until one comes in time.
+    let is_reached = (job.seed..job.seed + 2000).any(|seed| {
+        let config = Config { seed, ..job.config() };
+        let RunOutcome { violation, counts, .. } = SimWorld::new(config, ClusterBuilder, false).run();
+        assert_eq!(violation, None, "seed {seed}");
+        (counts.forced_removals, counts.refused_removals) == (1, 1)
+    });
+    assert!(is_reached, "the situation was not reached");
 }
