@@ -169,11 +169,11 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
 #[test]
 fn a_forced_removal_ends_when_its_node_becomes_the_only_holder() {
     let job = RunParams { node: NodeKind::Cluster, ..RunParams::of_seed(USER_SEEDS.start + 1_147_775_944) };
-    // Any change of timing moves the power loss, so the job's cluster and plot meet other faults until one comes in time.
+    // Any change of timing moves the power loss. So keep the job's cluster and plot, and vary the faults.
     let is_reached = (job.seed..job.seed + 2000).any(|seed| {
         let config = Config { seed, ..job.config() };
         let RunOutcome { violation, counts, .. } = SimWorld::new(config, ClusterBuilder, false).run();
-        assert_eq!(violation, None, "seed {seed}");
+        assert_eq!(violation, None, "the config of seed {} with the faults of seed {seed}", job.seed);
         (counts.forced_removals, counts.refused_removals) == (1, 1)
     });
     assert!(is_reached, "the situation was not reached");

@@ -296,6 +296,8 @@ impl SimClient {
     }
 
     /// Handles bytes from a node. Returns whether they completed an answer, so that the client may act again.
+    ///
+    /// A violation consumes the answer that caused it. Later answers stay buffered until the next call.
     pub fn receive<W: WireProtocol>(
         &mut self,
         wire: &W,
@@ -326,6 +328,25 @@ impl SimClient {
             }
         }
         Ok(any)
+    }
+}
+
+#[cfg(test)]
+impl SimClient {
+    /// Makes the client wait for one more answer from `node`, without sending a call.
+    pub(crate) fn expect_answer(&mut self, node: usize) {
+        let link = self.links.get_mut(&node).unwrap();
+        link.open.push_back(OpenCall {
+            correlation: self.next_correlation,
+            call: WireCall::NewProducer,
+            uids: Vec::new(),
+            sent_at: Instant::ZERO,
+            known: KnownWatermarks::default(),
+            node,
+            incarnation: link.incarnation,
+            undisturbed: false,
+        });
+        self.next_correlation += 1;
     }
 }
 

@@ -40,7 +40,7 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
                  (default: sim for two seeds, kafka for the next two, and so on)
   --with A,B     only those of the seeds that have drawn these features, such as services, queues, bucket, users
                  (for the scenarios from mixed on)
-  --allow-loss   go on when acknowledged records are lost, and check only that what a replica knew as
+  --allow-loss   go on when acknowledged records are lost, and check mainly that what a replica knew as
                  committed is kept or set aside (for the scenario aimed)
   --keep-going   run the other seeds after one has failed
   --jobs N       so many at a time (default: all cores)

@@ -113,14 +113,22 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             return Ok(());
         }
         let (node, client, ended) = (c.node, c.client, c.closed);
-        let bytes = c.arrivals();
+        let mut bytes = c.arrivals();
         if self.clients[client].conn(node) != Some(id) {
             return Ok(());
         }
-        let answered = {
-            let (clients, wire, mut context) = self.context();
-            clients[client].receive(wire, node, &bytes, &mut context)?
-        };
+        let mut answered = false;
+        // A violation stops the client after that answer. If the run goes on, the client must hear the rest.
+        loop {
+            let heard = {
+                let (clients, wire, mut context) = self.context();
+                clients[client].receive(wire, node, &bytes, &mut context)
+            };
+            bytes.clear();
+            answered |= heard != Ok(false);
+            let Err(violation) = heard else { break };
+            self.note_if_tolerated(violation)?;
+        }
         if ended {
             self.client_conn(id).abandoned = true;
             self.clients[client].disconnected(node);
@@ -176,5 +184,51 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let at = self.now + self.client_latency();
         let at = self.client_conn(id).up.arrival(at);
         self.queue.push(at, WorldEvent::Up(id, up));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use highwater_shards::ids::ShardId;
+
+    use super::*;
+    use crate::checkers::answered;
+    use crate::cluster::ClusterBuilder;
+    use crate::config::Config;
+    use crate::rng::Rng;
+    use crate::run::RunParams;
+
+    /// Builds a run that allows loss, in which client 0 waits for `calls` answers. Two empty frames are about to
+    /// reach that client together, and neither can be decoded.
+    fn with_two_bad_answers(calls: usize) -> (SimWorld<ClusterBuilder>, ConnId) {
+        let config = Config { allows_loss: true, ..RunParams::of_seed(0).config() };
+        let mut world = SimWorld::new(config, ClusterBuilder, false);
+        let mut conn = SimConn::new(0, ShardId(0), 0, 1);
+        conn.open = true;
+        conn.outbox.send(vec![Bytes::from_static(&[0; 8])]);
+        let mut rng = Rng::new(0, "net", 0);
+        while conn.can_take(8) {
+            conn.take(8, &mut rng);
+        }
+        let id = world.new_conn(ConnEndpoint::Client(conn));
+        world.clients[0].connected(0, 1, id, world.now);
+        (0..calls).for_each(|_| world.clients[0].expect_answer(0));
+        (world, id)
+    }
+
+    #[test]
+    fn a_client_hears_the_answers_behind_a_tolerated_violation() {
+        let (mut world, id) = with_two_bad_answers(2);
+        assert_eq!(world.on_arrive(id), Ok(()));
+        assert!(!world.clients[0].waits_for(0));
+    }
+
+    #[test]
+    fn lost_records_do_not_excuse_an_answer_without_a_call() {
+        let (mut world, id) = with_two_bad_answers(1);
+        let violation = world.on_arrive(id).unwrap_err();
+        assert_eq!(violation.checker, answered::NAME);
+        assert!(!world.tolerates(&violation));
     }
 }

@@ -6,7 +6,8 @@ use highwater_shards::shard::{ReplicaOffsets, Shard};
 use super::{FrontOf, SimNodeBuilder, SimWorld};
 use crate::checkers::survivors::{self, FinalPartitionState};
 use crate::checkers::{
-    CheckResult, ONE_CLUSTER, Violation, balance, defaults, flushed, leaders, liveness, truncation,
+    CheckResult, ONE_CLUSTER, ONE_PROCESS, Violation, answered, balance, defaults, flushed, leaders,
+    liveness, placement, truncation,
 };
 use crate::config::DamageScope;
 use crate::judge::Judge;
@@ -26,11 +27,29 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     /// Whether the run goes on after `violation`. Once acknowledged records are lost, clients hear nothing sound.
     pub(super) fn tolerates(&self, violation: &Violation) -> bool {
-        let always = [survivors::NAME, leaders::NAME, liveness::NAME, "fatal", "disk contract"];
+        let always =
+            [survivors::NAME, leaders::NAME, liveness::NAME, answered::NAME, "fatal", "disk contract"];
         // Users' disks are sound, and their operators make no mistakes.
-        let of_users = [truncation::NAME, flushed::NAME, defaults::NAME, balance::NAME, ONE_CLUSTER];
+        let of_users = [
+            truncation::NAME,
+            flushed::NAME,
+            defaults::NAME,
+            balance::NAME,
+            placement::NAME,
+            ONE_CLUSTER,
+            ONE_PROCESS,
+        ];
         let is_checked = self.config.users.is_some() && of_users.contains(&violation.checker);
         self.config.allows_loss && !always.contains(&violation.checker) && !is_checked
+    }
+
+    /// Writes `violation` to the trace if the run goes on after it, and returns it otherwise.
+    pub(super) fn note_if_tolerated(&mut self, violation: Violation) -> CheckResult {
+        if !self.tolerates(&violation) {
+            return Err(violation);
+        }
+        self.trace.note(self.now, &violation.to_string());
+        Ok(())
     }
 
     /// Describes a partition whose replicas do not all have the log of a leader, if there is one.

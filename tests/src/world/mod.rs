@@ -392,10 +392,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     fn step(&mut self) -> CheckResult {
         let (at, event) = self.queue.pop().expect("clients always have an appointment");
         self.now = at;
-        match self.dispatch(event) {
-            Err(violation) if self.tolerates(&violation) => self.trace.note(self.now, &violation.to_string()),
-            verdict => verdict?,
-        }
+        self.dispatch(event).or_else(|violation| self.note_if_tolerated(violation))?;
         for node in 0..self.nodes.len() {
             if let Some(crash) = self.scheduled_crash_of(node).filter(|_| self.net.node(node).up) {
                 self.counts.kills_between_events += u64::from(crash == CrashKind::Kill);
