@@ -13,4 +13,4 @@ images:
   # Name the registry to which you pushed the image of ../Containerfile.
   - name: highwater
     newName: registry.example/highwater
-    newTag: 0.1.7
+    newTag: 0.1.8
