@@ -1,6 +1,7 @@
 //! Every `highwater` command of the manual is parsed. Blocks that are marked `sh run` are also run.
 
 use std::fs::{self, File};
+use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -93,6 +94,12 @@ fn run(page: &str) {
 
 #[test]
 fn the_page_on_security_secures_a_cluster() {
+    // The page makes its certificates with a program that README does not ask for.
+    if let Err(why) = Command::new("openssl").arg("version").output() {
+        assert!(std::env::var_os("HIGHWATER_NO_SKIP").is_none(), "this machine must have openssl: {why}");
+        // The output of a passing test is not shown, except for what is written to the stream directly.
+        return writeln!(std::io::stderr(), "SKIPPED, no openssl for the page on security: {why}").unwrap();
+    }
     run("docs/security.md");
 }
 
