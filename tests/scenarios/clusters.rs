@@ -146,6 +146,7 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
         ("producers", 20),
         ("space", 12),
         ("far", 15),
+        ("tiny", 200),
     ] {
         let first = Scenario::named(name).unwrap().first;
         let job = |seed| RunParams { node: NodeKind::Cluster, ..RunParams::of_seed(seed) };

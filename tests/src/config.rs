@@ -116,7 +116,7 @@ pub struct Config {
     /// Whether to corrupt a node's journals each time the node goes down.
     /// One bit of flushed data is flipped in each shard's journal.
     pub rot: bool,
-    /// Which files of a cluster are damaged, if any. Its topics then have three replicas and flush before they answer.
+    /// Which files of a cluster are damaged, if any. Its topics then have three replicas.
     pub damage: Option<DamageScope>,
     /// Whether records are deleted and compacted, sooner than nodes come back. Such a run has transactions.
     pub forgets: bool,
@@ -128,6 +128,8 @@ pub struct Config {
     pub absences: bool,
     /// Whether acknowledged records may be lost. What replicas knew as committed must survive all the same (I15).
     pub allows_loss: bool,
+    /// Whether faults may go beyond what the topics' settings survive. The run allows loss from that moment on.
+    pub may_exceed_budget: bool,
     /// A node that supports only the feature levels before majorities, until it restarts.
     pub outdated: Option<usize>,
     /// How nodes come and go, in a cluster that balances itself.
@@ -243,6 +245,7 @@ impl Config {
             aimed_marks: 0,
             absences: false,
             allows_loss: false,
+            may_exceed_budget: false,
             outdated: None,
             balancing: None,
             users: None,
@@ -320,6 +323,7 @@ impl Config {
     pub fn is_frugal(&self) -> bool {
         self.nodes > 1
             && self.users.is_none()
+            && !self.may_exceed_budget
             && self.topics.iter().any(|t| t.durability == Durability::Replicated)
     }
 }

@@ -125,6 +125,9 @@ pub trait Judge: Debug {
     /// `None` means that there is no deadline.
     fn on_crash(&mut self, _: Instant, flush_within: Option<Duration>);
 
+    /// Records that acknowledged records may be lost from now on.
+    fn allow_loss(&mut self);
+
     /// Handles a clean stop of a node, which has flushed everything.
     fn on_clean_stop(&mut self);
 

@@ -123,6 +123,9 @@ pub trait Plane<W: WireProtocol>: Sized + 'static {
     /// Returns each partition's committed assignment, which names its leader and replicas.
     fn committed_assignments(&self) -> Option<&CommittedAssignments>;
 
+    /// Returns the members of a partition's ISR and ELR.
+    fn holders(&self, _: PartitionId) -> impl Iterator<Item = NodeId>;
+
     /// Whether [`Self::partitions`] or [`Self::committed_assignments`] may have changed since the last call.
     fn take_changed(&mut self) -> bool;
 

@@ -55,6 +55,7 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         far_links,
         administers,
         like_librdkafka,
+        may_exceed_budget,
         // The command line chooses these.
         is_single_node: _,
         speaks_kafka: _,
@@ -124,6 +125,7 @@ pub fn of(config: &Config, counts: &Counts, marks: &BTreeSet<RareBranch>) -> Vec
         Switch::new("refused_records", apps.handles, counts.handle_records_refused),
         Switch::new("unfinished_stops", apps.handles && !apps.mirror, counts.unfinished_stops),
         Switch::new("far_links", !far_links.is_empty(), counts.sends_queued),
+        Switch::new("beyond_budget", *may_exceed_budget, counts.budgets_exceeded),
     ];
     let (users, space) = (of_users(users.as_ref(), counts), of_space(space.as_ref(), counts));
     [features.switches(counts), apps.switches(counts), own, users, space].concat()

@@ -42,6 +42,8 @@ pub const PRODUCERS_FROM: u64 = 1 << 49;
 pub const SPACE_FROM: u64 = 1 << 50;
 /// The seeds from this one on replicate over [far and narrow links](crate::wan).
 pub const FAR_FROM: u64 = 1 << 51;
+/// The seeds from this one on have [tiny clusters](super::tiny).
+pub const TINY_FROM: u64 = 1 << 52;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -55,6 +57,9 @@ pub fn of_seed(seed: u64, swarm: bool) -> Config {
     }
     if super::users::is_users_seed(seed) {
         return with_drawn_disks(super::users::of_seed(seed, features));
+    }
+    if seed >= TINY_FROM {
+        return super::tiny::of_seed(seed, features);
     }
     if seed >= FAR_FROM {
         return with_far_links(seed, features);
@@ -225,6 +230,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         aimed_marks: 0,
         absences: false,
         allows_loss: false,
+        may_exceed_budget: false,
         outdated: None,
         balancing: None,
         users: None,

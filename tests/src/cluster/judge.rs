@@ -301,6 +301,11 @@ impl Judge for ClusterCheckers {
         self.single_node.iter_mut().for_each(|single| single.on_crash(now, flush_within));
     }
 
+    fn allow_loss(&mut self) {
+        self.allows_loss = true;
+        self.watermarks = ClusterWatermarkChecker::default();
+    }
+
     fn on_clean_stop(&mut self) {
         self.single_node.iter_mut().for_each(SingleNodeCheckers::on_clean_stop);
     }

@@ -10,6 +10,7 @@
 //! - [`apps`] runs services, queues, tiered storage and the public handles, and changes the membership
 //! - [`users`] draws clusters as users have them, and what their operators do
 //! - [`space`] draws clusters whose disks fill
+//! - [`tiny`] draws tiny clusters with many elections
 //! - [`judge`] checks client responses and replica contents against the invariants
 
 pub mod apps;
@@ -21,6 +22,7 @@ pub mod judge;
 pub mod plane;
 pub mod scenario;
 pub mod space;
+pub mod tiny;
 pub mod transactions;
 pub mod users;
 

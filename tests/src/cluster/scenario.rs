@@ -3,7 +3,8 @@
 use super::balancing::BALANCING_SEEDS;
 use super::config::{
     AIMED_FROM, DAMAGE_FROM, FAR_FROM, FORGETTING_FROM, GROUPS_FROM, HANDLES_FROM, METADATA_FROM,
-    MIRROR_FROM, PRODUCERS_FROM, QUORUM_FROM, SPACE_FROM, SWARM_FROM, TRANSACTIONS_FROM, WIDE_FROM,
+    MIRROR_FROM, PRODUCERS_FROM, QUORUM_FROM, SPACE_FROM, SWARM_FROM, TINY_FROM, TRANSACTIONS_FROM,
+    WIDE_FROM,
 };
 use super::users::USER_SEEDS;
 
@@ -18,7 +19,7 @@ pub struct Scenario {
 
 impl Scenario {
     /// In the order of their seeds.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::new("plain", 0, "producers and consumers"),
         Self::new("groups", GROUPS_FROM, "consumer groups"),
         Self::new("transactions", TRANSACTIONS_FROM, "transactions"),
@@ -36,6 +37,7 @@ impl Scenario {
         Self::new("producers", PRODUCERS_FROM, "producers with librdkafka's ways, behind Kafka's protocol"),
         Self::new("space", SPACE_FROM, "small disks that fill, and the deletion of a large topic"),
         Self::new("far", FAR_FROM, "replication over links of up to 200 ms, some narrow"),
+        Self::new("tiny", TINY_FROM, "one partition, many elections, and damage beside weak settings"),
     ];
 
     const fn new(name: &'static str, first: u64, about: &'static str) -> Self {
@@ -86,6 +88,7 @@ mod tests {
             ("producers", 49),
             ("space", 50),
             ("far", 51),
+            ("tiny", 52),
         ] {
             assert_eq!(raw_seed(name, 7), Some((1 << bit) + 7), "{name}");
         }

@@ -213,4 +213,6 @@ counts! {
     seconds_without_inodes,
     /// Records that retention removed before the deletion of the large topic.
     records_expired,
+    /// Runs whose faults went beyond what their topics survive.
+    budgets_exceeded,
 }

@@ -88,12 +88,15 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     /// Runs `accept-loss` where a replica asks for it and no other log reaches its hole. A planted bug that empties logs
-    /// can take the last sound copy of a damaged batch, and then only an operator helps (rule R42). This repeats itself.
+    /// can take the last sound copy of a damaged batch, and then only an operator helps (rule R42). Beyond the budget, the
+    /// operator does whatever a replica asks for. This repeats itself.
     pub(super) fn accept_loss(&mut self) {
         self.after(Duration::from_secs(10), WorldEvent::AcceptLoss);
         for node in 0..self.config.nodes {
             let damaged = self.repair_stats(node).flat_map(|stats| stats.replicas);
-            let lost: Vec<DamagedReplica> = damaged.filter(|it| self.is_last_copy(node, it)).collect();
+            let stuck = damaged.filter(|it| it.state == RepairState::Unrepairable);
+            let is_lost = |it: &DamagedReplica| self.config.may_exceed_budget || self.is_last_copy(node, it);
+            let lost: Vec<DamagedReplica> = stuck.filter(is_lost).collect();
             for DamagedReplica { partition, holes, .. } in lost {
                 self.trace
                     .note(self.now, &format!("the operator accepts the loss of {holes:?} in {partition}"));
@@ -109,10 +112,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let assignment = self.plane.committed_assignments().and_then(|all| all.get(&damaged.partition));
         let (Some(assignment), Some(hole)) = (assignment, damaged.holes.first()) else { return false };
         let mut others = assignment.replicas.iter().map(|&id| index_of(id)).filter(|&other| other != node);
-        damaged.state == RepairState::Unrepairable
-            && others.all(|other| {
-                self.replica(other, damaged.partition).is_some_and(|(_, log)| log.log_end <= hole.start)
-            })
+        others.all(|other| {
+            self.replica(other, damaged.partition).is_some_and(|(_, log)| log.log_end <= hole.start)
+        })
     }
 
     /// Damages the disks of a node that has just gone down, some of the time.

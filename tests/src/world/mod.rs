@@ -9,6 +9,7 @@
 //! The shards' state machines ([`Machine`]) are driven as in production, except that the seed decides every choice.
 
 mod absence;
+mod budget;
 mod conns;
 mod counts;
 mod damage;
@@ -403,6 +404,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if self.plane.has_work() {
             self.with_plane(|plane, cx| plane.work(cx))?;
         }
+        self.budget_damage();
         if self.trace.events() > EVENTS_MAX {
             return Err(broken(liveness::NAME, "the nodes go round in circles"));
         }

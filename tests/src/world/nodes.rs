@@ -548,6 +548,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         };
         *count += 1;
         self.trace.note(self.now, &format!("node {} {what}", node_id(node)));
+        self.budget_crash(node);
         let SimNode { slow_until, full_until, .. } = self.nodes[node];
         // Nothing is promised if the disk was full in this incarnation, because no journal file could be made.
         let was_full = full_until > self.net.node(node).born;

@@ -361,6 +361,11 @@ impl Plane<SimWire> for ControlPlanes {
         Some(&self.committed_assignments)
     }
 
+    fn holders(&self, id: PartitionId) -> impl Iterator<Item = NodeId> {
+        let state = self.oracle.newest().partition(id);
+        state.into_iter().flat_map(|state| state.isr.iter().chain(&state.elr)).copied()
+    }
+
     fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }

@@ -1,0 +1,56 @@
+//! Notices when faults go beyond what a topic's settings promise to survive. Until then a run checks every invariant,
+//! and afterwards only those that hold [when records may be lost](crate::config::Config::allows_loss).
+
+use std::time::Duration;
+
+use highwater_shards::mail::{Assignment, Durability};
+
+use super::{SimNodeBuilder, SimWorld, WorldEvent};
+use crate::config::DamageScope;
+use crate::judge::Judge;
+use crate::net::node_id;
+use crate::plane::Plane;
+
+impl<B: SimNodeBuilder> SimWorld<B> {
+    /// Returns the partitions' assignments, for as long as the run may yet exceed its budget.
+    fn within_budget(&self) -> impl Iterator<Item = &Assignment> {
+        let is_open = self.config.may_exceed_budget && !self.config.allows_loss;
+        self.plane.committed_assignments().filter(|_| is_open).into_iter().flat_map(|all| all.values())
+    }
+
+    /// Allows loss if a node that is about to crash has records of a `replicated` topic only in its memory.
+    pub(super) fn budget_crash(&mut self, node: usize) {
+        let is_unflushed = |now: &Assignment| {
+            now.config.durability == Durability::Replicated
+                && self.replica(node, now.partition).is_some_and(|(_, log)| log.flushed_end < log.log_end)
+        };
+        if self.within_budget().any(is_unflushed) {
+            self.exceed_budget("a crash takes records that were not flushed");
+        }
+    }
+
+    /// Allows loss if only the damaged node is known to have all records of a partition.
+    pub(super) fn budget_damage(&mut self) {
+        let Some(DamageScope::OneNode(victim)) = self.config.damage.filter(|_| self.counts.damages > 0)
+        else {
+            return;
+        };
+        let depends_on_victim = |now: &Assignment| {
+            let survives_damage = now.config.durability == Durability::Fsync && now.config.isr_min >= 2;
+            !survives_damage && self.plane.holders(now.partition).all(|holder| holder == node_id(victim))
+        };
+        if self.within_budget().any(depends_on_victim) {
+            self.exceed_budget("no sound node is in the ISR or the ELR");
+        }
+    }
+
+    fn exceed_budget(&mut self, why: &str) {
+        self.trace.note(self.now, &format!("records may be lost from now on: {why}"));
+        self.counts.budgets_exceeded += 1;
+        self.config.allows_loss = true;
+        self.judge.allow_loss();
+        if self.config.damage.is_some() {
+            self.after(Duration::from_secs(10), WorldEvent::AcceptLoss);
+        }
+    }
+}
