@@ -27,5 +27,7 @@ upgrade() {
     4281d30 | d425cae) ;;
     *) script 900 membership/mixed.py "$built/highwater" --from "$old/highwater" ;;
   esac
-  [ "$1" != 412f3175 ] || script 900 membership/restore_manual.py "$built/highwater" --from "$old/highwater"
+  case $1 in
+    412f3175 | f722126c) script 900 membership/restore_manual.py "$built/highwater" --from "$old/highwater" ;;
+  esac
 }

@@ -12,7 +12,8 @@ mod surface;
 use std::path::{Path, PathBuf};
 
 /// The commits that count as released.
-const RELEASES: [&str; 6] = ["4281d30", "d425cae", "af744654", "dd2c0d76", "8d684e0f", "412f3175"];
+const RELEASES: [&str; 7] =
+    ["4281d30", "d425cae", "af744654", "dd2c0d76", "8d684e0f", "412f3175", "f722126c"];
 
 fn noted(release: &str, file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release).join(file)

@@ -46,3 +46,8 @@ mod release_412f3175 {
     use super::any;
     include!("412f3175/names.rs");
 }
+
+mod release_f722126c {
+    use super::any;
+    include!("f722126c/names.rs");
+}
