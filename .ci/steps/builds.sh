@@ -45,6 +45,19 @@ release_build() {
   built=$target/release IS_BUILT=1 smoke
 }
 
+# Both of README's commands for the last commit, on Debian's next release and with only the programs that README names.
+debian_testing() {
+  need debootstrap debootstrap
+  apt_get check
+  local mirror
+  # shellcheck disable=SC2016 # apt-get expands this field.
+  mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+  [ -n "$mirror" ] || cannot_run "apt knows no mirror of Debian"
+  git clone --quiet . "$work/highwater"
+  (cd "$work/highwater" && cargo vendor --quiet --locked "$work/vendor")
+  as_root tests/live/fresh_debian.sh "$mirror" "$(rustc --print sysroot)" "$work" "$target"
+}
+
 # Each crate that can be published builds from its package.
 crates() {
   tests/crates.py
