@@ -7,6 +7,7 @@ use std::time::Duration;
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, Revision, ShardId};
 use highwater_shards::mail::{Assignment, PartitionError};
 use highwater_shards::shard::ReplicaOffsets;
+use highwater_shards::shard::history::ReplicaHistory;
 use highwater_shards::time::Instant;
 
 use crate::checkers::revisions::RevisionChecker;
@@ -144,6 +145,15 @@ pub trait Judge: Debug {
         _: PartitionId,
         _: &ReplicaOffsets,
         epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
+    ) -> CheckResult;
+
+    /// Follows [`Self::on_look`] with what an election would make of the replica.
+    fn on_history(
+        &mut self,
+        node: usize,
+        incarnation: u32,
+        _: PartitionId,
+        _: &ReplicaHistory<'_>,
     ) -> CheckResult;
 
     fn on_committed_assignment(&mut self, _: &CommittedAssignments) -> CheckResult;

@@ -26,6 +26,7 @@
 //!
 //! Other modules:
 //!
+//! - [`small`] runs every script of faults, up to a depth, on one partition.
 //! - [`logs`] simulates the log of one shard.
 //! - [`rafts`] simulates the metadata Raft group.
 //! - [`args`] parses the command lines of the simulator and the fuzzer.
@@ -62,6 +63,7 @@ pub mod run;
 pub mod saboteur;
 pub mod sent_batches;
 pub mod sequence_tracker;
+pub mod small;
 pub mod switches;
 pub mod trace;
 pub mod turn;

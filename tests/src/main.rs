@@ -2,6 +2,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock to say how fast it was")]
 
+mod small_main;
+
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,6 +26,7 @@ const USERS: &str = "users";
 
 const USAGE: &str = "\
 Runs the simulator. Every failure names the seed and the command that runs it again.
+`highwater-sim small --help` describes the complete search.
 
   --scenario W   a cluster with one of the workloads below; each counts its seeds from 0
   --seed N       one seed
@@ -280,6 +283,9 @@ thread_local! {
 }
 
 fn main() -> ExitCode {
+    if std::env::args().nth(1).is_some_and(|word| word == "small") {
+        return small_main::main();
+    }
     let args = match parse() {
         Ok(args) => args,
         Err(e) => return args::refuse(&e, &usage()),

@@ -11,6 +11,10 @@ use crate::stream::EpochsResponse;
 const EPOCHS_SENT_MAX: usize = 4096;
 
 impl Partition {
+    pub(crate) fn epochs(&self) -> &EpochCache {
+        &self.epochs
+    }
+
     /// Returns the epochs that stored batches must have. Without other replicas a log is not truncated, and a mismatch
     /// could only make records unreadable.
     pub(crate) fn history(&self) -> Option<&EpochCache> {

@@ -10,7 +10,7 @@ use crate::ids::{LeaderEpoch, Offset};
 use crate::mail::EpochEnd;
 
 /// The leader epochs of a log, each with its first offset. Both the epochs and the offsets ascend strictly.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EpochCache {
     entries: Vec<EpochEntry>,
 }

@@ -12,6 +12,8 @@ mod client_moves;
 mod clients;
 mod config;
 mod handoffs;
+#[doc(hidden)]
+pub mod history;
 mod hosting;
 mod inspect;
 mod io;

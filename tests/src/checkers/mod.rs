@@ -11,6 +11,7 @@ pub mod agreement;
 pub mod answered;
 pub mod balance;
 pub mod batches;
+pub mod causes;
 pub mod committed;
 pub mod content;
 pub mod defaults;

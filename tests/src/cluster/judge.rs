@@ -9,10 +9,12 @@ use highwater_shards::mail::Assignment;
 use highwater_shards::marks::RareBranch;
 use highwater_shards::quorum::Quorum;
 use highwater_shards::shard::ReplicaOffsets;
+use highwater_shards::shard::history::ReplicaHistory;
 use highwater_shards::time::Instant;
 
 use super::node_id;
 use crate::checkers::agreement::AgreementChecker;
+use crate::checkers::causes::{CauseChecker, PartitionFacts};
 use crate::checkers::committed::{self, CommittedChecker};
 use crate::checkers::deletions::DeletionChecker;
 use crate::checkers::flushed::FlushedChecker;
@@ -60,6 +62,7 @@ pub struct ClusterCheckers {
     watermarks: ClusterWatermarkChecker,
     maximal_isr: MaximalIsrChecker,
     agreement: AgreementChecker,
+    causes: BTreeMap<PartitionId, CauseChecker>,
     leaders: LeaderChecker,
     /// The partitions whose elected replica did not lead when it was last looked at.
     pub(super) unserved: BTreeSet<PartitionId>,
@@ -120,6 +123,7 @@ impl ClusterCheckers {
         for &partition in self.committed_assignments.keys() {
             self.truncations.on_left(partition, node);
             self.maximal_isr.on_left(partition, node);
+            self.causes.entry(partition).or_default().on_left(node);
         }
     }
 
@@ -418,6 +422,19 @@ impl Judge for ClusterCheckers {
             .map_or(Ok(()), |(_, epoch)| self.agreement.check(committed_assignments, node, epoch))
     }
 
+    fn on_history(
+        &mut self,
+        node: usize,
+        incarnation: u32,
+        partition: PartitionId,
+        replica: &ReplicaHistory<'_>,
+    ) -> CheckResult {
+        let assignment = self.committed_assignments.get(&partition).filter(|_| !self.allows_loss);
+        let Some(assignment) = assignment else { return Ok(()) };
+        let facts = PartitionFacts { assignment, quorum: self.quorums.get(&partition), victim: self.victim };
+        self.causes.entry(partition).or_default().on_look(&facts, node_id(node), incarnation, replica)
+    }
+
     fn on_committed_assignment(&mut self, committed_assignments: &CommittedAssignments) -> CheckResult {
         for (id, now) in committed_assignments {
             let known = self.committed_assignments.get(id);
@@ -432,6 +449,7 @@ impl Judge for ClusterCheckers {
                 self.truncations.on_left(*id, gone);
                 self.maximal_isr.on_left(*id, gone);
                 self.survivors.on_left(*id, gone);
+                self.causes.entry(*id).or_default().on_left(gone);
                 self.replicas_moved += 1;
             }
             self.maximal_isr.check(now, self.quorums.get(id), self.watermarks.committed(*id), self.victim)?;

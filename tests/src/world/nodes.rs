@@ -288,11 +288,12 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let machine = self.nodes[node].hosts[usize::from(shard.0)].machine.as_ref();
         let Some(machine) = machine.and_then(B::as_real_shard) else { return Ok(()) };
         for &partition in &self.watched {
-            if let Some(look) = machine.look(partition) {
+            if let Some(replica) = machine.history(partition) {
+                let look = replica.offsets;
                 self.counts.unflushed_commits +=
                     u64::from(look.leads.is_some() && look.high_watermark > look.flushed_end);
-                self.judge
-                    .on_look(node, incarnation, partition, &look, &|at| machine.epoch_of(partition, at))?;
+                self.judge.on_look(node, incarnation, partition, &look, &|at| replica.epochs.epoch_of(at))?;
+                self.judge.on_history(node, incarnation, partition, &replica)?;
             }
         }
         Ok(())

@@ -320,7 +320,14 @@ impl Storage {
 
     /// Records that the log has reached the start of `epoch`. Returns `None` if the journal has no room.
     pub(crate) fn mark_joined(&mut self, now: Instant, slot: Slot, epoch: LeaderEpoch) -> Option<Marker> {
-        self.mark(now, slot, Mark::Joined(epoch), Urgency::Sync)
+        let marker = self.mark(now, slot, Mark::Joined(epoch), Urgency::Sync)?;
+        self.core.logs.get_mut(slot)?.joined = Some((epoch, marker));
+        Some(marker)
+    }
+
+    /// Returns the epoch and the position of the last such mark.
+    pub(crate) fn joined_mark(&self, slot: Slot) -> Option<(LeaderEpoch, Marker)> {
+        self.core.logs.live(slot)?.joined
     }
 
     /// Writes a mark to the journal. It changes no segment, and a checkpoint reflects it through [`ReplicationStateSource`].

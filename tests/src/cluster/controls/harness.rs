@@ -149,6 +149,20 @@ impl ControlHarness {
         self.control = Some(control);
     }
 
+    /// Returns a copy of a node that is down.
+    pub fn copy(&self) -> Self {
+        assert!(self.control.is_none(), "a control plane cannot be copied");
+        Self {
+            rack: self.rack.clone(),
+            address: self.address.clone(),
+            control: None,
+            placements: self.placements.clone(),
+            arrivals: self.arrivals.clone(),
+            older: self.older.clone(),
+            ..*self
+        }
+    }
+
     pub fn has_new_disk(&self) -> bool {
         self.disk != first_disk(self.id)
     }

@@ -14,7 +14,7 @@ mod handoffs;
 pub mod harness;
 mod leader;
 mod members;
-mod operator;
+pub(crate) mod operator;
 pub mod oracle;
 mod plane;
 mod plot;

@@ -9,7 +9,7 @@ use highwater_shards::ids::Revision;
 /// The origin of an entry: the index of the node that proposed it, the node's incarnation, and the proposal.
 pub type EntryOrigin = (usize, u32, ProposalId);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct MetadataLogOracle {
     pub term: u64,
     /// Index of the node that leads the log; `None` while there is no leader.

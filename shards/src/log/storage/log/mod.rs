@@ -17,9 +17,10 @@ use self::tail::Tail;
 pub(super) use self::tail::TailBatch;
 use self::timer::LogTimer;
 use super::task::{FileChange, LogTask};
-use crate::ids::{Offset, PartitionId};
+use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::checkpoint::LogState;
 use crate::log::disk::{FileName, SegmentName};
+use crate::log::journal::Marker;
 use crate::log::segment::SegmentMeta;
 use crate::log::{Lsn, Note};
 use crate::mail::LogConfig;
@@ -47,6 +48,8 @@ pub(super) struct PartitionLog {
     pub truncated_to: Offset,
     /// The journal chunk that holds the log's last mark of its high watermark.
     pub marked: u64,
+    /// The last leader epoch that this journal was told the log has joined, for the simulator's checkers.
+    pub joined: Option<(LeaderEpoch, Marker)>,
     pub tail: Tail,
     /// Truncations, new log start offsets and log deletions that still have to be applied to the segment files, oldest
     /// first. In the journal, none of them comes before `moved.lsn`.
@@ -161,6 +164,7 @@ impl PartitionLog {
             cut: Lsn::ZERO,
             truncated_to: Offset::ZERO,
             marked: 0,
+            joined: None,
             tail: Tail::default(),
             notes: VecDeque::new(),
             moved: MoveWatermark { lsn: last, start: Offset::ZERO, end: Offset::ZERO },
