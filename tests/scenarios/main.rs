@@ -18,6 +18,7 @@ mod planted_bugs;
 mod raft_sabotage;
 mod rafts;
 mod seeds;
+mod shrinking;
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -29,6 +29,7 @@
 //! - [`small`] runs every script of faults, up to a depth, on one partition.
 //! - [`logs`] simulates the log of one shard.
 //! - [`rafts`] simulates the metadata Raft group.
+//! - [`shrink`] finds the faults that a failing run needs.
 //! - [`args`] parses the command lines of the simulator and the fuzzer.
 
 #![expect(missing_docs, reason = "only the binaries and tests of this package use its items")]
@@ -63,6 +64,7 @@ pub mod run;
 pub mod saboteur;
 pub mod sent_batches;
 pub mod sequence_tracker;
+pub mod shrink;
 pub mod small;
 pub mod switches;
 pub mod trace;

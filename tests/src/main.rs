@@ -14,14 +14,17 @@ use std::time::{Duration, Instant};
 use highwater_shards::marks::{self, RareBranch};
 use highwater_sim::args::{self, ArgReader, number};
 use highwater_sim::checkers::Violation;
+use highwater_sim::cluster::ClusterBuilder;
 use highwater_sim::cluster::config::{AIMED_FROM, SWARM_FROM};
 use highwater_sim::cluster::scenario::Scenario;
 use highwater_sim::config::AppFeatures;
 use highwater_sim::run::{NodeKind, RunParams};
-use highwater_sim::{logs, rafts};
+use highwater_sim::world::FaultChoice;
+use highwater_sim::{logs, rafts, shrink};
 
 const BALANCER: &str = "balancer";
 const CLOUD_VOLUMES: &str = "cloud_volumes";
+const NO_FAULTS: &str = "none";
 const USERS: &str = "users";
 
 const USAGE: &str = "\
@@ -48,6 +51,9 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
   --keep-going   run the other seeds after one has failed
   --jobs N       so many at a time (default: all cores)
   --trace        print every event (one seed only)
+  --shrink       find the faults that a failing seed needs, and print them (one seed of sim, kafka or a cluster)
+  --faults A,B   run that seed with only these of its faults, as --shrink has numbered them, or with none
+  --timing N     and with the small delays that --shrink has named
 
 Scenarios:
 ";
@@ -73,6 +79,10 @@ struct SimArgs {
     keeps_going: bool,
     jobs: usize,
     trace: bool,
+    shrinks: bool,
+    /// The numbers of the only random faults that happen.
+    faults: Option<Vec<usize>>,
+    timing: u64,
 }
 
 /// One run to execute: which simulation, and with which random seed.
@@ -168,6 +178,9 @@ fn parse() -> Result<SimArgs, String> {
         keeps_going: false,
         jobs: cores,
         trace: false,
+        shrinks: false,
+        faults: None,
+        timing: 0,
     };
     let (mut count, mut scenario) = (None, None);
     let mut words = ArgReader::new(std::env::args().skip(1));
@@ -217,6 +230,13 @@ fn parse() -> Result<SimArgs, String> {
             "--allow-loss" => args.allows_loss = true,
             "--keep-going" => args.keeps_going = true,
             "--trace" => args.trace = true,
+            "--shrink" => args.shrinks = true,
+            "--timing" => args.timing = words.number()?,
+            "--faults" => {
+                let list = words.value()?;
+                let numbers = list.split(',').filter(|_| list != NO_FAULTS).map(number);
+                args.faults = Some(numbers.collect::<Result<_, _>>()?);
+            }
             _ => return words.unknown(),
         }
     }
@@ -235,6 +255,15 @@ fn parse() -> Result<SimArgs, String> {
     if args.trace && !args.is_one() {
         return Err("--trace is for one seed".to_owned());
     }
+    if args.timing > 0 && args.faults.is_none() {
+        return Err("--timing goes with --faults".to_owned());
+    }
+    if args.shrinks && (args.trace || args.faults.is_some()) {
+        return Err("--shrink goes with neither --trace nor --faults".to_owned());
+    }
+    if (args.shrinks || args.faults.is_some()) && args.only_job().is_none() {
+        return Err("--shrink and --faults are for one seed of sim, kafka or a cluster".to_owned());
+    }
     if !args.with.is_empty() && (args.node.as_deref() != Some("cluster") || args.first < SWARM_FROM) {
         return Err("--with is for the scenarios from mixed on".to_owned());
     }
@@ -249,6 +278,14 @@ fn parse() -> Result<SimArgs, String> {
 impl SimArgs {
     fn is_one(&self) -> bool {
         self.end == self.first + 1 && self.at_least.is_zero()
+    }
+
+    /// Returns the run, if there is only one and it simulates nodes.
+    fn only_job(&self) -> Option<RunParams> {
+        match self.task(self.first) {
+            SimRun::Nodes(job) if self.is_one() => Some(job),
+            _ => None,
+        }
     }
 
     /// Returns whether to run `seed`. Seeds beyond the requested range run too, until the minimum duration
@@ -302,10 +339,16 @@ fn main() -> ExitCode {
         usual(panic);
     }));
     let began = Instant::now();
-    if let (true, SimRun::Nodes(job)) = (args.is_one(), args.task(args.first)) {
+    if let Some(job) = args.only_job() {
         let config = job.config();
         println!("features: {}", [config.features.names(), config.apps.names()].concat().join(" "));
         config.users.iter().for_each(|users| println!("{users:?}"));
+        if args.shrinks {
+            return print_shrunk(job);
+        }
+        if let Some(kept) = args.faults {
+            return print_selected(job, &FaultChoice { kept, timing: args.timing }, args.trace);
+        }
     }
     let next = AtomicU64::new(args.first);
     let failed = AtomicBool::new(false);
@@ -355,6 +398,34 @@ fn main() -> ExitCode {
     }
     print_marks(&reached);
     if failed.into_inner() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+/// Shrinks a run, and prints what is left of it.
+fn print_shrunk(job: RunParams) -> ExitCode {
+    // Many of the runs may panic, and the message of the last one is printed below.
+    if cfg!(panic = "unwind") {
+        std::panic::set_hook(Box::new(|_| {}));
+    }
+    let Some(shrunk) = shrink::shrink(&job.config(), ClusterBuilder) else {
+        println!("the seed passes");
+        return ExitCode::SUCCESS;
+    };
+    let FaultChoice { kept, timing } = &shrunk.choice;
+    println!("{} of {} faults are left:", kept.len(), shrunk.drawn);
+    shrunk.notes.iter().for_each(|note| println!("{note}"));
+    let numbers = Vec::from_iter(kept.iter().map(usize::to_string)).join(",");
+    let numbers = if numbers.is_empty() { NO_FAULTS } else { &numbers };
+    println!("FAILED: {}\n  run it again: {job} --faults {numbers} --timing {timing}", shrunk.violation);
+    ExitCode::FAILURE
+}
+
+/// Runs a seed with only the chosen faults, and prints the result.
+fn print_selected(job: RunParams, choice: &FaultChoice, trace: bool) -> ExitCode {
+    let outcome = shrink::run_selected(&job.config(), ClusterBuilder, choice, trace);
+    println!("hash {:016x}, {:?} of virtual time", outcome.hash, outcome.time);
+    let Some(violation) = outcome.violation else { return ExitCode::SUCCESS };
+    println!("FAILED: {violation}");
+    ExitCode::FAILURE
 }
 
 /// Prints how many seeds have reached each mark, and then the marks that none has reached.

@@ -15,6 +15,8 @@ use highwater_shards::shard::{ClientInput, Input, Output, PeerInput};
 use highwater_shards::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::checkers::Violation;
+
 #[derive(Debug, Default)]
 pub struct RunTrace {
     hash: u64,
@@ -23,6 +25,8 @@ pub struct RunTrace {
     line: String,
     /// Id of the node to which events are attributed now; 0 in simulations of a single node.
     node: u32,
+    /// The lines of all notes, if they are kept.
+    notes: Option<Vec<String>>,
 }
 
 impl RunTrace {
@@ -112,6 +116,24 @@ impl RunTrace {
         if self.print {
             println!("{:>13.6} ms  ** {what}", millis(now));
         }
+        if let Some(notes) = &mut self.notes {
+            notes.push(format!("{:>13.6} ms  {what}", millis(now)));
+        }
+    }
+
+    /// Prints a violation after which the run goes on. It is no note, since clients may hear it hundreds of times.
+    pub fn tolerated(&self, now: Instant, violation: &Violation) {
+        if self.print {
+            println!("{:>13.6} ms  ** {violation}", millis(now));
+        }
+    }
+
+    pub fn keep_notes(&mut self) {
+        self.notes = Some(Vec::new());
+    }
+
+    pub fn notes(&self) -> &[String] {
+        self.notes.as_deref().unwrap_or_default()
     }
 
     /// Prints that a node has reached a mark. The hash stays as it is, so a new mark changes no run's fingerprint.

@@ -209,7 +209,7 @@ pub struct SimDisk {
     in_flight: BTreeMap<OpNo, SimDiskOp>,
     /// The number of the last change to any file or folder. Changes are numbered in order.
     changes: u64,
-    rng: Rng,
+    pub(crate) rng: Rng,
 }
 
 impl SimDisk {

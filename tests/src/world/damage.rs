@@ -6,6 +6,7 @@ use highwater_shards::mail::FromControl;
 use highwater_shards::repair::{DamagedReplica, RepairState, RepairStats, ShardCommand};
 use highwater_shards::shard::Input;
 
+use super::selection::FaultSource;
 use super::{SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
 use crate::checkers::{CheckResult, broken};
 use crate::config::DamageScope;
@@ -74,8 +75,12 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
             return Ok(());
         }
+        let strikes = self.strikes(FaultSource::Provocation, true);
         let next = self.rngs.provoke.between(Duration::from_millis(300), Duration::from_secs(2));
         self.after(next, WorldEvent::Provoke);
+        if !strikes {
+            return Ok(());
+        }
         if self.config.absences {
             self.begin_absence();
         }
@@ -119,9 +124,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     /// Damages the disks of a node that has just gone down, some of the time.
     pub(super) fn damage_while_down(&mut self, node: usize) {
-        while self.config.damage.is_some() && self.phase == WorldPhase::Faults && self.rngs.fault.chance(600)
-        {
-            self.damage(node);
+        while self.config.damage.is_some() && self.phase == WorldPhase::Faults {
+            let is_drawn = self.rngs.fault.chance(600);
+            if self.strikes(FaultSource::DamageWhileDown(node), is_drawn) {
+                self.damage(node);
+            } else if !is_drawn {
+                return;
+            }
         }
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use highwater_shards::ids::{ConnId, NodeId, Offset, PartitionId, ShardId};
 
+use super::selection::{FaultSelection, FaultSource};
 use super::{ConnEndpoint, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
 use crate::checkers::CheckResult;
 use crate::config::{Config, DamageScope};
@@ -147,6 +148,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if self.phase != WorldPhase::Faults {
             return Ok(());
         }
+        self.selection.iter_mut().for_each(FaultSelection::begin_round);
+        let first_strikes = self.strikes(FaultSource::Timer, true);
         let next = self.rngs.fault.between(self.config.fault_every.start, self.config.fault_every.end);
         let mut kinds = kinds(&self.config);
         let count = if self.config.storm { 3 + self.rngs.fault.index(3) } else { 1 };
@@ -154,16 +157,17 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let rest = u32::try_from(count).expect("few");
         self.after(next * rest, WorldEvent::Fault);
         let mut begun = 0;
-        for _ in 0..count {
+        for nth in 0..count {
             if kinds.is_empty() {
                 return Ok(());
             }
+            let strikes = if nth == 0 { first_strikes } else { self.strikes(FaultSource::Timer, true) };
             let kind = *self.rngs.fault.pick(&kinds);
             kinds.retain(|&k| k != kind);
             let fault = self.draw(kind);
             let loses_memory =
                 matches!(fault, SimFault::Crash(..) | SimFault::FailWrite(..) | SimFault::FailRead(..));
-            if !loses_memory || self.may_lose_memory() {
+            if strikes && (!loses_memory || self.may_lose_memory()) {
                 self.inflict(fault)?;
                 begun += 1;
                 self.counts.storms += u64::from(begun == 3);
@@ -437,9 +441,14 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         else {
             return Ok(());
         };
+        let strikes = self.strikes(FaultSource::Relief, true);
         let next = self.rngs.fault.between(every.start, every.end);
         self.after(next, WorldEvent::RelieveAny);
+        if !strikes {
+            return Ok(());
+        }
         let node = self.rngs.fault.index(self.config.nodes);
+        self.trace.note(self.now, &format!("node {} is to hand over its leaderships", node_id(node)));
         let next = self.successors_of(node);
         self.successors = next.iter().copied().filter(|(_, to)| *to != node_id(node)).collect();
         self.relieve(&next)

@@ -48,7 +48,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if !self.tolerates(&violation) {
             return Err(violation);
         }
-        self.trace.note(self.now, &violation.to_string());
+        self.trace.tolerated(self.now, &violation);
         Ok(())
     }
 

@@ -19,6 +19,7 @@ mod interventions;
 mod links;
 mod nodes;
 mod placements;
+mod selection;
 mod space;
 mod triggers;
 
@@ -60,6 +61,8 @@ use faults::SimFaultKind;
 pub use faults::{ControlFault, SimFault};
 pub use interventions::Intervention;
 use nodes::SimNode;
+use selection::FaultSelection;
+pub use selection::{FaultChoice, RecordedFaults};
 use space::SpaceStage;
 use triggers::{FaultTriggers, TriggeredFault};
 
@@ -217,6 +220,8 @@ pub struct SimWorld<B: SimNodeBuilder> {
     /// The successors that the last recurring relief has named, until they lead.
     successors: Vec<(PartitionId, NodeId)>,
     triggers: FaultTriggers,
+    /// `None` unless the run is shrunk.
+    selection: Option<FaultSelection>,
     absence: Option<NodeAbsence>,
     space_stage: SpaceStage,
     phase: WorldPhase,
@@ -268,6 +273,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             going_on: BTreeMap::new(),
             successors: Vec::new(),
             triggers: FaultTriggers::new(&config),
+            selection: None,
             absence: None,
             space_stage: if config.space.is_some() { SpaceStage::Filling } else { SpaceStage::Done },
             phase: WorldPhase::Faults,
@@ -326,7 +332,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     /// Runs until the final audit has passed or an invariant is broken.
-    pub fn run(mut self) -> RunOutcome {
+    pub fn run(&mut self) -> RunOutcome {
         let verdict = self.run_until(None);
         (0..self.config.nodes).for_each(|node| self.count_repairs(node));
         let violation = verdict.and_then(|()| self.check_repairs()).and_then(|()| self.audit_remains()).err();
@@ -353,7 +359,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         RunOutcome {
             hash: self.trace.hash(),
             counts: self.counts,
-            marks: self.triggers.reached,
+            marks: self.triggers.reached.clone(),
             time,
             violation,
         }

@@ -12,6 +12,7 @@ use highwater_shards::time::Instant;
 
 use super::faults::SimFaultKind;
 use super::interventions::THREADS;
+use super::selection::FaultSource;
 use super::space::Volume;
 use super::{
     ConnEndpoint, FrontOf, ShardParams, SimDial, SimNodeBuilder, SimShardEvent, SimWorld, WorldEvent,
@@ -498,7 +499,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             self.schedule_wake(node, shard);
         }
         self.with_plane(|plane, cx| plane.start(node, cx))?;
-        if self.config.features.clean_stop && self.phase == WorldPhase::Faults && self.rngs.crash.chance(80) {
+        let stops =
+            self.config.features.clean_stop && self.phase == WorldPhase::Faults && self.rngs.crash.chance(80);
+        if self.strikes(FaultSource::StopAtStart(node), stops) {
             // At that time, the node is usually still recovering.
             let soon = self.rngs.crash.between(Duration::ZERO, Duration::from_millis(4));
             self.after(soon, WorldEvent::Stop(node, incarnation));

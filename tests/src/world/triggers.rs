@@ -10,6 +10,7 @@ use std::time::Duration;
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::marks::{self, RareBranch};
 
+use super::selection::FaultSource;
 use super::{SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
 use crate::config::{Config, DamageScope};
 use crate::disk::CrashKind;
@@ -26,12 +27,12 @@ const LAST_TARGET: RareBranch = RareBranch::VoterOverdue;
 #[derive(Debug)]
 pub(super) struct FaultTriggers {
     pub reached: BTreeSet<RareBranch>,
-    targets: BTreeMap<RareBranch, FaultTrigger>,
+    pub targets: BTreeMap<RareBranch, FaultTrigger>,
     waiting: Vec<PendingFault>,
 }
 
-#[derive(Debug)]
-struct FaultTrigger {
+#[derive(Clone, Debug)]
+pub(super) struct FaultTrigger {
     rng: Rng,
     /// How often the mark was reached since the faults began.
     hits: u64,
@@ -95,9 +96,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let Some(target) = self.triggers.targets.get_mut(&mark).filter(|_| may_fail) else { return };
         target.hits += 1;
         // A rare mark is sure of its fault, and a frequent one leaves the cluster time to get on.
-        if target.rng.below(target.hits) > 0 {
+        let is_drawn = target.rng.below(target.hits) == 0;
+        if !self.strikes(FaultSource::Mark(node, mark), is_drawn) {
             return;
         }
+        let target = self.triggers.targets.get_mut(&mark).expect("it was just found");
         let rng = &mut Rng::new(target.rng.draw(), "aimed fault", 0);
         let fault = self.draw_aimed(node, shard, rng);
         match rng.below(8) {
