@@ -20,12 +20,8 @@ pub fn shard_config<F: Front>(plan: &ShardParams<'_, F>) -> ShardConfig {
     let mut r = Rng::new(config.seed, "shard config", 0);
     let batch_bytes_max = config.batch_bytes_max as usize;
     let small = config.features.small_windows;
-    // Transactions write thousands of batches, which a far link cannot copy in time one by one. Users' windows are far larger.
-    let copies_many = config.transactions && !config.far_links.is_empty();
-    let window = |r: &mut Rng, sizes: &[usize]| {
-        let drawn = *r.pick(sizes);
-        if copies_many { sizes[sizes.len() - 1] } else { drawn }
-    };
+    // Transactions write thousands of batches, which one per round trip cannot copy in time. Users have at least 1 MiB.
+    let credit_min = if config.transactions && !config.far_links.is_empty() { 1000 } else { 1 };
     let ms = Duration::from_millis;
     ShardConfig {
         node: node_id(plan.node),
@@ -49,10 +45,10 @@ pub fn shard_config<F: Front>(plan: &ShardParams<'_, F>) -> ShardConfig {
         remote_ops_max: *r.pick(&[4, 1000]),
         replication: ReplicationConfig {
             lag_max: config.lag_max,
-            stream_credit_bytes: if small { window(&mut r, &[1, 1000, 50_000]) as u32 } else { 16 << 20 },
+            stream_credit_bytes: if small { *r.pick(&[credit_min, 1000, 50_000]) } else { 16 << 20 },
             unsent_bytes_max: if small { *r.pick(&[1, 5000]) } else { 4 << 20 },
-            turn_bytes: if small { window(&mut r, &[1, 2000]) } else { 512 << 10 },
-            catch_up_in_flight_max: if small { window(&mut r, &[1, 4000]) } else { 512 << 10 },
+            turn_bytes: if small { *r.pick(&[1, 2000]) } else { 512 << 10 },
+            catch_up_in_flight_max: if small { *r.pick(&[1, 4000]) } else { 512 << 10 },
             reads_in_flight_max: 1 + r.index(4),
             catch_up_bytes_per_second: r.chance(200).then_some(2_000_000),
             watermark_delay: *r.pick(&[Duration::from_micros(100), ms(5)]),
