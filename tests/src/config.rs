@@ -20,8 +20,6 @@ use crate::world::SimFault;
 pub const READ_PAUSE_MAX: Duration = Duration::from_micros(200);
 /// Maximum number of requests that a consumer has open.
 pub const PIPELINE_MAX: u32 = 3;
-/// How long slow disk operations may still be in progress after the disk has become fast again.
-pub const SLOW_AFTERMATH: Duration = Duration::from_secs(1);
 
 /// Everything that shapes a run besides the code under test.
 #[derive(Clone, Debug)]
@@ -275,14 +273,23 @@ impl Config {
         if self.features.stall { self.fault_lasts.end / 4 } else { Duration::ZERO }
     }
 
+    fn slow_factor_max(&self) -> u32 {
+        let may_be_slow =
+            self.features.slow_disk || self.script.iter().any(|f| matches!(f.1, SimFault::SlowDisk(_)));
+        if may_be_slow { self.slow_factor } else { 1 }
+    }
+
+    /// Returns how long a deadline waits for the disk: a second, or the time of the run's slowest operation.
+    pub fn disk_wait_max(&self) -> Duration {
+        (self.disk.prepare.end * 10 * self.slow_factor_max()).max(Duration::from_secs(1))
+    }
+
     /// Returns the maximum round-trip time of a read in a single-node run. `bytes` is the size of the response.
     /// Assumes that the read does not wait for new records.
     pub fn read_max(&self, bytes: usize) -> Duration {
         // Any step may take up to ten times its usual maximum.
         let longest = |range: &Range<Duration>| range.end * 10;
-        let may_be_slow =
-            self.features.slow_disk || self.script.iter().any(|f| matches!(f.1, SimFault::SlowDisk(_)));
-        let slow = if may_be_slow { self.slow_factor } else { 1 };
+        let slow = self.slow_factor_max();
         let pieces = u32::try_from(bytes / self.socket_bytes).unwrap_or(u32::MAX) + 1;
         // Six hops are enough for a read that finds too little, the message that
         // there is more, and a second read. Each hop ends with a wait for the core.

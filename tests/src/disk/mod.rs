@@ -16,7 +16,6 @@ use highwater_shards::log::disk::{
     DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, PUT_PARTS_MAX, SECTOR, SegmentName,
 };
 
-use crate::config::SLOW_AFTERMATH;
 use crate::rng::Rng;
 use crate::world::Counts;
 use highwater_shards::log::precheck;
@@ -75,7 +74,7 @@ pub struct DiskFaults {
     pub spares_bytes: bool,
     /// Like `spares_bytes`, but only for the checkpoint and the journal.
     pub spares_state: bool,
-    /// Factor by which every operation takes longer, up to [`SLOW_AFTERMATH`]; 0 and 1 mean the usual time.
+    /// Factor by which every operation takes longer; 0 and 1 mean the usual time.
     pub slow: u32,
 }
 
@@ -371,10 +370,7 @@ impl SimDisk {
         self.in_flight.insert(no, flying);
         let factor = self.faults.slow.max(1);
         self.counts.disk_ops_slowed += u64::from(factor > 1);
-        let latency = self.rng.tailed(&usual);
-        // The deadlines of stops and flushes assume that no slowed operation outlasts its fault by more than this.
-        let slowed = (latency * factor).min(SLOW_AFTERMATH);
-        Ok((no, slowed.max(latency)))
+        Ok((no, self.rng.tailed(&usual) * factor))
     }
 
     fn journal(&self, file: FileNo) -> Result<&SharedSectorFile, String> {

@@ -652,18 +652,3 @@ fn a_write_that_finds_no_room_comes_back_and_may_have_left_anything() {
     });
     assert_eq!(seen, [1], "written again, it is whole");
 }
-
-#[test]
-fn slowed_operation_ends_within_the_aftermath() {
-    let mut longest = Duration::ZERO;
-    for seed in 0..1000 {
-        let mut disk = disk(seed);
-        // The slowest disk of a single node, under the strongest slowdown.
-        disk.config.prepare = Duration::from_millis(3)..Duration::from_millis(30);
-        disk.faults.slow = 19;
-        let prepare = DiskOp::Prepare { op: OpNo(1), file: FileNo(4), size: 4 * SECTOR as u64 };
-        let (_, latency) = disk.submit(prepare).unwrap();
-        longest = longest.max(latency);
-    }
-    assert_eq!(longest, crate::config::SLOW_AFTERMATH);
-}

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::checkers::{CheckResult, broken, liveness};
 use crate::clocks;
-use crate::config::{Config, SLOW_AFTERMATH};
+use crate::config::Config;
 use crate::disk::{CapBuckets, CrashKind, SimDisk};
 use crate::event_queue::FifoLane;
 use crate::front::is_kafka;
@@ -556,7 +556,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let SimNode { slow_until, full_until, .. } = self.nodes[node];
         // Nothing is promised if the disk was full in this incarnation, because no journal file could be made.
         let was_full = full_until > self.net.node(node).born;
-        let within = self.config.flush_max(slow_until + SLOW_AFTERMATH > self.now);
+        let within = self.config.flush_max(slow_until + self.config.disk_wait_max() > self.now);
         self.judge.on_crash(self.now, Some(within).filter(|_| !was_full));
         self.node_down(node, crash, kind);
     }

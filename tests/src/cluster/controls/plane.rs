@@ -337,7 +337,7 @@ impl Plane<SimWire> for ControlPlanes {
     /// Stops the node cleanly: its leaderships move to other nodes, then its shards stop.
     fn stop(&mut self, node: usize, cx: &mut ClusterCx<'_>) -> CheckResult {
         self.members[node].host.stopping = true;
-        self.input(node, Input::Stop { deadline: Duration::from_secs(1) }, cx)
+        self.input(node, Input::Stop { deadline: cx.config.disk_wait_max() }, cx)
     }
 
     fn is_stopping(&self, node: usize) -> bool {
