@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use highwater_shards::ids::ShardId;
 use highwater_shards::mail::Durability;
-use highwater_sim::cluster::config::{self, HANDLES_FROM, MIRROR_FROM, SWARM_FROM};
+use highwater_sim::cluster::config::{self, FORGETTING_FROM, HANDLES_FROM, MIRROR_FROM, SWARM_FROM};
 use highwater_sim::cluster::scenario::Scenario;
 use highwater_sim::cluster::users::USER_SEEDS;
 use highwater_sim::cluster::{self, ClusterBuilder};
@@ -86,6 +87,29 @@ fn a_node_that_is_paused_while_it_stops_flushes_when_it_runs_again() {
         let RunOutcome { violation, counts, .. } = SimWorld::new(config, ClusterBuilder, false).run();
         assert_eq!(violation, None, "seed {seed}");
         assert_eq!((counts.stops, counts.pauses), (1, 1), "seed {seed}: the situation was not reached");
+    }
+}
+
+/// All nodes start together, and the first read of each fails. The run has no other damage.
+#[test]
+fn failed_reads_lose_the_checkpoint_or_the_journal_of_only_one_node() {
+    let ms = Duration::from_millis;
+    for seed in FORGETTING_FROM..FORGETTING_FROM + share_of(5) {
+        let drawn = config::with(seed, Features { disk_errors: true, ..Features::default() });
+        let started = ms(2010) + Duration::from_nanos(1);
+        let reads = (0..drawn.nodes).map(|node| (started, SimFault::FailRead(node, ShardId(0))));
+        let config = Config {
+            damage: None,
+            down: [ms(10)..ms(10), ms(10)..ms(10), ms(10)..ms(10)],
+            script: reads.chain([(ms(2000), SimFault::Blackout)]).collect(),
+            fault_free_start: ms(2500),
+            fault_every: ms(60_000)..ms(60_000),
+            duration: ms(500),
+            ..drawn
+        };
+        let RunOutcome { violation, counts, .. } = SimWorld::new(config, ClusterBuilder, false).run();
+        assert_eq!((violation, counts.state_reads_lost), (None, 1), "seed {seed}");
+        assert!(counts.disk_ops_failed > 1, "seed {seed}: the situation was not reached");
     }
 }
 

@@ -126,6 +126,9 @@ pub trait Judge: Debug {
     /// `None` means that there is no deadline.
     fn on_crash(&mut self, _: Instant, flush_within: Option<Duration>);
 
+    /// Records that the node is the one whose disks may lose anything.
+    fn on_damaged(&mut self, node: usize);
+
     /// Records that acknowledged records may be lost from now on.
     fn allow_loss(&mut self);
 

@@ -305,6 +305,11 @@ impl Judge for ClusterCheckers {
         self.single_node.iter_mut().for_each(|single| single.on_crash(now, flush_within));
     }
 
+    fn on_damaged(&mut self, node: usize) {
+        let victim = *self.victim.get_or_insert(node_id(node));
+        assert_eq!(victim, node_id(node), "only one node is excused");
+    }
+
     fn allow_loss(&mut self) {
         self.allows_loss = true;
         self.watermarks = ClusterWatermarkChecker::default();

@@ -663,7 +663,12 @@ impl SimDisk {
     }
 
     fn state_read_works(&mut self) -> Result<(), DiskError> {
-        self.read_works().map_err(|error| if self.faults.spares_state { DiskError::Io(12) } else { error })
+        let result = self.read_works();
+        if self.faults.spares_state {
+            return result.map_err(|_| DiskError::Io(12));
+        }
+        self.counts.state_reads_lost += u64::from(result.is_err() && !self.faults.spares_bytes);
+        result
     }
 
     fn create(&mut self, file: FileNo, size: u64, asked: u64) {

@@ -31,12 +31,14 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     /// Allows loss if only the damaged node is known to have all records of a partition.
     pub(super) fn budget_damage(&mut self) {
-        let Some(DamageScope::OneNode(victim)) = self.config.damage.filter(|_| self.counts.damages > 0)
-        else {
-            return;
+        let damaged = match self.config.damage {
+            Some(DamageScope::OneNode(victim)) if self.counts.damages > 0 => Some(victim),
+            _ => self.unreadable_node,
         };
+        let Some(victim) = damaged else { return };
         let depends_on_victim = |now: &Assignment| {
-            let survives_damage = now.config.durability == Durability::Fsync && now.config.isr_min >= 2;
+            let copies_min = now.replicas.len().min(now.config.isr_min as usize);
+            let survives_damage = now.config.durability == Durability::Fsync && copies_min >= 2;
             !survives_damage && self.plane.holders(now.partition).all(|holder| holder == node_id(victim))
         };
         if self.within_budget().any(depends_on_victim) {
@@ -49,7 +51,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.counts.budgets_exceeded += 1;
         self.config.allows_loss = true;
         self.judge.allow_loss();
-        if self.config.damage.is_some() {
+        if self.config.repairs() {
             self.after(Duration::from_secs(10), WorldEvent::AcceptLoss);
         }
     }

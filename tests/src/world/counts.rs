@@ -215,4 +215,6 @@ counts! {
     records_expired,
     /// Runs whose faults went beyond what their topics survive.
     budgets_exceeded,
+    /// Reads of a checkpoint or a journal that failed as if the bytes were lost.
+    state_reads_lost,
 }

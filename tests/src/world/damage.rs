@@ -10,6 +10,7 @@ use super::selection::FaultSource;
 use super::{SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
 use crate::checkers::{CheckResult, broken};
 use crate::config::DamageScope;
+use crate::judge::Judge;
 use crate::net::{index_of, node_id};
 use crate::plane::Plane;
 use crate::turn::TurnInput;
@@ -33,6 +34,17 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if let Some(done) = done {
             self.counts.damages += 1;
             self.trace.note(self.now, &format!("damage on node {}, shard {shard}: {done}", node_id(node)));
+        }
+    }
+
+    /// Excuses a node whose checkpoint or journal a failed read has lost, and spares those of all other nodes.
+    pub(super) fn on_state_lost(&mut self, node: usize) {
+        self.trace.note(self.now, &format!("node {} cannot read a checkpoint or a journal", node_id(node)));
+        self.unreadable_node = Some(node);
+        self.config.may_exceed_budget = true;
+        self.judge.on_damaged(node);
+        for (_, other) in self.nodes.iter_mut().enumerate().filter(|(at, _)| *at != node) {
+            other.hosts.iter_mut().for_each(|host| host.disk.faults.spares_state = true);
         }
     }
 

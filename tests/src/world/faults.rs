@@ -356,8 +356,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                         Some(DamageScope::OneCopy) => true,
                         None => !self.config.forgets,
                     };
-                    // A lost checkpoint or journal may take a log's end along, and without a budget no node is excused.
-                    let spares_state = self.config.damage.is_none();
+                    // A lost checkpoint or journal may take a log's end along, for which only one node is excused.
+                    let spares_state = self.unreadable_node.is_some_and(|excused| excused != node);
                     let faults = &mut self.host(node, shard).disk.faults;
                     (faults.spares_bytes, faults.spares_state) = (spares_bytes, spares_state);
                     match fault {

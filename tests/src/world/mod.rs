@@ -223,6 +223,8 @@ pub struct SimWorld<B: SimNodeBuilder> {
     /// `None` unless the run is shrunk.
     selection: Option<FaultSelection>,
     absence: Option<NodeAbsence>,
+    /// The only node whose checkpoint or journal a failed read has lost.
+    unreadable_node: Option<usize>,
     space_stage: SpaceStage,
     phase: WorldPhase,
     faults_from: Instant,
@@ -275,6 +277,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             triggers: FaultTriggers::new(&config),
             selection: None,
             absence: None,
+            unreadable_node: None,
             space_stage: if config.space.is_some() { SpaceStage::Filling } else { SpaceStage::Done },
             phase: WorldPhase::Faults,
             faults_from: Instant::ZERO + config.fault_free_start,

@@ -273,6 +273,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         turn::take(machine, &mut host.disk, &mut host.inbox, clock, &mut self.rngs.wake, |input| {
             trace.input(now, shard, input);
         });
+        if host.disk.counts.state_reads_lost > 0 && self.unreadable_node != Some(node) {
+            self.on_state_lost(node);
+        }
         self.take_marks(node, shard);
         self.look(node, shard)?;
         self.drain(node, shard)?;
