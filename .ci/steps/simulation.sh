@@ -43,3 +43,7 @@ renew() {
 search() {
   .ci/search 60
 }
+
+live_search() {
+  .ci/search 20 live
+}

@@ -354,6 +354,7 @@ fn main() -> ExitCode {
     let failed = AtomicBool::new(false);
     let run = || {
         let (mut counts, mut done) = (Vec::new(), 0_u64);
+        let mut simulated = Duration::ZERO;
         let mut marks = Vec::new();
         while args.keeps_going || !failed.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -369,6 +370,7 @@ fn main() -> ExitCode {
             add(&mut counts, &ran.counts);
             marks.extend(ran.marks);
             done += 1;
+            simulated += ran.time;
             let seed = seed - args.origin;
             if args.is_one() {
                 println!("seed {seed}: hash {:016x}, {:?} of virtual time", ran.hash, ran.time);
@@ -378,21 +380,24 @@ fn main() -> ExitCode {
                 println!("FAILED seed {seed}: {v}\n  run it again: {task}");
             }
         }
-        (counts, done, marks)
+        (counts, done, simulated, marks)
     };
     let mut reached = BTreeMap::<RareBranch, u64>::new();
+    let mut simulated = Duration::ZERO;
     let (counts, done) = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..args.jobs).map(|_| scope.spawn(run)).collect();
         let mut all = (Vec::new(), 0);
         for worker in workers {
-            let (counts, done, marks) = worker.join().expect("a panic ends the process");
+            let (counts, done, time, marks) = worker.join().expect("a panic ends the process");
             add(&mut all.0, &counts);
             all.1 += done;
+            simulated += time;
             marks.into_iter().for_each(|mark| *reached.entry(mark).or_default() += 1);
         }
         all
     });
-    println!("{done} seeds in {:.1} s", began.elapsed().as_secs_f64());
+    let hours = simulated.as_secs_f64() / 3600.0;
+    println!("{done} seeds in {:.1} s, {hours:.3} simulated hours", began.elapsed().as_secs_f64());
     for (name, count) in counts {
         println!("  {count:>12} {}", name.replace('_', " "));
     }
