@@ -21,6 +21,8 @@ pub struct SurvivorChecker {
     replicas: BTreeMap<(PartitionId, NodeId), KnownCommitted>,
     /// The offsets that the leader of each epoch has written.
     written: BTreeMap<(PartitionId, LeaderEpoch), Range<u64>>,
+    /// Whether a replica knows less once a crash has lowered its high watermark (rule R58).
+    follows_watermarks: bool,
 }
 
 #[derive(Debug, Default)]
@@ -54,6 +56,10 @@ pub struct FinalPartitionState<'a> {
 }
 
 impl SurvivorChecker {
+    pub fn new(follows_watermarks: bool) -> Self {
+        Self { follows_watermarks, ..Self::default() }
+    }
+
     /// Notes that the leader of `epoch` has a log that ends at `end`.
     pub fn on_leader(
         &mut self,
@@ -82,6 +88,12 @@ impl SurvivorChecker {
             let Some(epoch) = epoch_of(Offset(at)) else { continue };
             let range = known.committed.entry(epoch).or_insert(at..at);
             *range = range.start.min(at)..range.end.max(at + 1);
+        }
+        if self.follows_watermarks {
+            for at in end..known.noted.min(look.log_end.0) {
+                let range = epoch_of(Offset(at)).and_then(|epoch| known.committed.get_mut(&epoch));
+                range.into_iter().for_each(|range| range.end = range.end.min(at));
+            }
         }
         known.noted = end;
     }

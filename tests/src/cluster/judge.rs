@@ -139,6 +139,7 @@ impl Judge for ClusterCheckers {
             visible: (!config.quorum).then(VisibilityChecker::default),
             commentary: print.then(Vec::new),
             follows_retention: config.space.is_some(),
+            survivors: SurvivorChecker::new(config.may_exceed_budget),
             ..Self::default()
         }
     }
