@@ -11,6 +11,7 @@ use crate::config::{Config, DamageScope, Features, SimTopic};
 use crate::rng::Rng;
 
 const NODES: usize = 3;
+const FILE_BYTES: u32 = 32 * 1024;
 
 pub fn of_seed(seed: u64, features: Features) -> Config {
     let r = &mut Rng::new(seed, "tiny", 0);
@@ -37,7 +38,7 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
         topics: vec![SimTopic { partitions: 1, replicas: NODES, isr_min, durability }],
         producers: *r.pick(&[1, 2]),
         consumers: 1,
-        batches: *r.pick(&[8, 20, 40]),
+        batches: *r.pick(&[20, 40, 80]),
         producer_rests: ms(30),
         consumer_rests: ms(150),
         fault_free_start: session * 3,
@@ -47,6 +48,11 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
         down: [ms(1)..ms(8), ms(6)..lasts, ms(6)..lasts * 2],
         relieve_every: (features.moves && r.chance(600)).then(|| ms(2)..ms(r.range(20..200))),
         storm: false,
+        // Logs diverge only if records are under way when their leader goes.
+        streams: Duration::from_micros(10)..ms(*r.pick(&[1, 10, 25])),
+        // A log is rebuilt from its segments only once the journal has dropped a file.
+        file_bytes: FILE_BYTES.into(),
+        batch_bytes_max: FILE_BYTES / 4,
         silence: session..session * 3,
         view_lasts: ms(1)..session,
         session,
