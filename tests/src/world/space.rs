@@ -22,9 +22,6 @@ use crate::net::node_id;
 pub(super) const STEP: Duration = Duration::from_secs(1);
 /// The most that the other program takes of a disk. The survivor, the journals and the floor need the rest.
 const FOREIGN_PERCENT_MAX: u64 = 55;
-/// The most that it keeps once the space has returned. The survivor then grows to about 30% with its dead bytes, journals
-/// that see no limit take 20%, and the floor and the reserve 10%.
-const FOREIGN_PERCENT_KEPT: u64 = 40;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SpaceStage {
@@ -100,7 +97,7 @@ impl<B: SimNodeBuilder> SimNode<B> {
     /// without a free byte. It leaves the room of a released reserve alone, since no node could free space without that.
     pub fn feed_other_program(&mut self) {
         if !self.volume.as_ref().is_some_and(|volume| volume.is_program_writing) {
-            return self.leave_room_for_survivor();
+            return;
         }
         let has_large = self.segment_sizes().any(|(name, _)| name.partition.topic == LARGE);
         let (Some(free), Some(volume)) = (self.free_bytes(), &mut self.volume) else { return };
@@ -109,18 +106,6 @@ impl<B: SimNodeBuilder> SimNode<B> {
             volume.foreign_bytes += free;
         }
         volume.is_program_writing = has_large;
-    }
-
-    /// Acts only on a node that has got back above its floor by itself, so that it rescues none that is stuck.
-    fn leave_room_for_survivor(&mut self) {
-        let Some(Volume { bytes, foreign_bytes, reserve_bytes: 1.., space: Some(space), .. }) = &self.volume
-        else {
-            return;
-        };
-        let kept_bytes = bytes * FOREIGN_PERCENT_KEPT / 100;
-        if *foreign_bytes > kept_bytes && self.free_bytes().is_some_and(|free| !space.is_below_floor(free)) {
-            self.volume.as_mut().expect("it was just found").foreign_bytes = kept_bytes;
-        }
     }
 
     /// Tells a shard's disk what the whole node has left, before the disk carries out operations.
@@ -275,7 +260,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             let shared = node.volume.as_ref().and_then(|volume| volume.space.as_ref());
             let (shared, free) =
                 shared.zip(node.free_bytes()).expect("the node has started on a disk with a size");
-            space::check_freed(node_id(at), free, shared.floor_bytes(), || node.describe_disk())?;
+            // A node sees a quota only once a write is refused. Until then its journals keep their spare files.
+            let is_quota = node.volume.as_ref().is_some_and(|volume| volume.is_quota);
+            if !is_quota || shared.is_below_floor(HiddenLimits::REPORTED_BYTES) {
+                space::check_freed(node_id(at), free, shared.floor_bytes(), || node.describe_disk())?;
+            }
         }
         space::check_resumed(self.clients.iter().find(|client| !client.is_done()).map(|client| client.id))?;
         for at in 0..self.nodes.len() {
