@@ -129,6 +129,9 @@ pub trait Judge: Debug {
     /// Records that the node is the one whose disks may lose anything.
     fn on_damaged(&mut self, node: usize);
 
+    /// Returns the end of the committed records, if some members of the partition's ISR may lack them.
+    fn committed_by_quorum(&self, _: PartitionId) -> Option<Offset>;
+
     /// Records that acknowledged records may be lost from now on.
     fn allow_loss(&mut self);
 

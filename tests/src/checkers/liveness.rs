@@ -17,7 +17,8 @@ pub const STOP_MAX: Duration = Duration::from_secs(25);
 /// must recover and every log must be read back.
 ///
 /// Some workloads `take_long`, such as an operator's steps or consumer groups. An unresponsive member delays a
-/// rebalance by its session timeout plus the rebalance timeout. The same can happen in the next rebalance.
+/// rebalance by its session timeout plus the rebalance timeout. The same can happen in the next rebalance. After a
+/// loss of records, an election may take its whole wait for the other replicas.
 pub fn bound(take_long: bool) -> Duration {
     Duration::from_secs(if take_long { 150 } else { 30 })
 }

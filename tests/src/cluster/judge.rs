@@ -311,6 +311,12 @@ impl Judge for ClusterCheckers {
         assert_eq!(victim, node_id(node), "only one node is excused");
     }
 
+    fn committed_by_quorum(&self, partition: PartitionId) -> Option<Offset> {
+        let quorum = self.quorums.get(&partition)?;
+        let holders = self.committed_assignments.get(&partition)?.isr.len() + quorum.elr.len();
+        (quorum.wanted.is_some() || quorum.assured < holders).then(|| self.watermarks.committed(partition))
+    }
+
     fn allow_loss(&mut self) {
         self.allows_loss = true;
         self.watermarks = ClusterWatermarkChecker::default();

@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
+use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Assignment, Durability};
 
 use super::{SimNodeBuilder, SimWorld, WorldEvent};
 use crate::config::DamageScope;
 use crate::judge::Judge;
-use crate::net::node_id;
+use crate::net::{index_of, node_id};
 use crate::plane::Plane;
 
 impl<B: SimNodeBuilder> SimWorld<B> {
@@ -18,15 +19,28 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.plane.committed_assignments().filter(|_| is_open).into_iter().flat_map(|all| all.values())
     }
 
-    /// Allows loss if a node that is about to crash has records of a `replicated` topic only in its memory.
+    /// Allows loss if the crash of a node, which is about to happen, may cost records of a `replicated` topic.
     pub(super) fn budget_crash(&mut self, node: usize) {
+        let replicated =
+            || self.within_budget().filter(|now| now.config.durability == Durability::Replicated);
         let is_unflushed = |now: &Assignment| {
-            now.config.durability == Durability::Replicated
-                && self.replica(node, now.partition).is_some_and(|(_, log)| log.flushed_end < log.log_end)
+            self.replica(node, now.partition).is_some_and(|(_, log)| log.flushed_end < log.log_end)
         };
-        if self.within_budget().any(is_unflushed) {
+        if replicated().any(is_unflushed) {
             self.exceed_budget("a crash takes records that were not flushed");
+        } else if replicated().any(|now| self.ends_quorum(node, now.partition)) {
+            self.exceed_budget("all nodes of a quorum have crashed");
         }
+    }
+
+    /// Whether no other holder that serves has all that a quorum has committed. A node that has crashed is no longer a
+    /// holder (rule R27), so a replica that lags may then be elected.
+    fn ends_quorum(&self, node: usize, partition: PartitionId) -> bool {
+        let Some(committed) = self.judge.committed_by_quorum(partition) else { return false };
+        let mut others = self.plane.holders(partition).map(index_of).filter(|&other| other != node);
+        !others.any(|other| {
+            self.ready(other).next().is_some() && self.log_end(other, partition) >= Some(committed)
+        })
     }
 
     /// Allows loss if only the damaged node is known to have all records of a partition.
@@ -51,8 +65,6 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.counts.budgets_exceeded += 1;
         self.config.allows_loss = true;
         self.judge.allow_loss();
-        if self.config.repairs() {
-            self.after(Duration::from_secs(10), WorldEvent::AcceptLoss);
-        }
+        self.after(Duration::from_secs(10), WorldEvent::AcceptLoss);
     }
 }

@@ -421,6 +421,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let takes_long = groups
             || transactions
             || users.is_some()
+            || self.counts.budgets_exceeded > 0
             || self.config.has_apps()
             || self.config.space.is_some();
         if self.phase != WorldPhase::Faults && self.now > self.healed_at + liveness::bound(takes_long) {
