@@ -28,6 +28,7 @@ from confluent_kafka.admin import (
     OffsetSpec,
 )
 from harness.nodes import DIRECT, PATIENCE_S, TIMEOUTS, Nodes, wait_for
+from harness.volatile_disk import VolatileDisk
 from kafka.errors import KafkaError as AdminError
 
 from kafka import KafkaAdminClient
@@ -42,6 +43,8 @@ SMALL = {
 }
 # A shard adopts journal files as segments only if its memory holds more than two of them.
 ADOPTING = SMALL | {"storage.tail_bytes": "3MiB"}
+# No test writes enough for a checkpoint to be due.
+NO_CHECKPOINT = {"storage.checkpoint_bytes": "128MiB", "storage.journal_bytes_max": "512MiB"}
 STEADY = {
     # Beyond this wait an election may lose records, so no machine may be slow enough to reach it.
     "cluster.replication.election_wait_ms": 600_000,
@@ -80,19 +83,25 @@ class Unready(Exception):
 class Fleet:
     """`count` nodes in `home`, of which the first three found the cluster. A single one stands alone.
 
-    They run `program`, if there is one that embeds the engine and takes the arguments of `binary serve`."""
+    They run `program`, if there is one that embeds the engine and takes the arguments of `binary serve`. With a
+    `file_system`, each node's data is on a `VolatileDisk`."""
 
     # Only ends what hangs.
     patience_s = PATIENCE_S
     # The values of `cores.io`, which the nodes take in turn.
     backends = ()
+    disks = ()
 
-    def __init__(self, binary, home, count=3, settings=SMALL, network=None, launcher=(), program=None, timeouts=TIMEOUTS):
+    def __init__(
+        self, binary, home, count=3, settings=SMALL, network=None, launcher=(), program=None, timeouts=TIMEOUTS, file_system=None
+    ):
         self.binary, self.home, self.network, self.down = binary, home, network, set()
         self.paused, self.topics = set(), {}
         # Nodes whose journal lost files under them. They may end with status 5 and ask for a restart.
         self.may_end = set()
         home.mkdir(parents=True)
+        if file_system:
+            self.disks = [VolatileDisk(file_system, self.data(n)) for n in range(1, count + 1)]
         self.nodes = Nodes(home, count, timeouts, network)
         # An older binary, on which the tests are seen to fail, is not given keys that it would refuse.
         known = subprocess.run([binary, "config", "show-default"], capture_output=True, text=True, check=True).stdout
@@ -112,7 +121,11 @@ class Fleet:
         self.admin = AdminClient(self.client | {"topic.metadata.refresh.interval.ms": 2000, "metadata.max.age.ms": 900_000})
 
     def close(self):
+        for disk in self.disks:
+            disk.release()
         self.kill(*self.nodes)
+        for disk in self.disks:
+            disk.unmount()
 
     # Processes
 
@@ -123,8 +136,11 @@ class Fleet:
         """Writes into a node's log what the test did to it."""
         os.write(self.nodes[n].log.fileno(), f"--- {time.strftime('%T', time.gmtime())} the test: {what}\n".encode())
 
+    def log(self, n):
+        return (self.home / f"node-{n}.log").read_text(errors="replace").splitlines()
+
     def last_lines(self, n, count):
-        return (self.home / f"node-{n}.log").read_text(errors="replace").splitlines()[-count:]
+        return self.log(n)[-count:]
 
     def undrained_changes(self):
         return sum(len(UNDRAINED.findall((self.home / f"node-{n}.log").read_bytes())) for n in self.nodes)
@@ -156,6 +172,22 @@ class Fleet:
             self.nodes[n].process.wait()
             self.note(n, "kill")
         self.paused.difference_update(numbers)
+
+    def cut_power(self, surviving, seed, flushes):
+        """Cuts the power of all nodes when the first disk has done `flushes` more flushes and is asked for another. The nodes
+        stay down, and their disks are mounted again. `VolatileDisk.cut` explains `surviving`."""
+        for n, disk in enumerate(self.disks):
+            disk.cut(surviving, f"{seed}-{n}", flushes)
+        self.until("a flush", lambda: any(disk.is_cut() for disk in self.disks))
+        for n, disk in enumerate(self.disks):
+            disk.cut(surviving, f"{seed}-{n}")
+        wait_for("all disks to fail", lambda: all(disk.is_cut() for disk in self.disks))
+        # No node may see its disk answer again.
+        for node in self.nodes.values():
+            node.process.kill()
+        self.close()
+        for disk in self.disks:
+            disk.mount()
 
     def pause(self, *numbers):
         self.paused.update(numbers)
