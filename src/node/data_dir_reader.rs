@@ -13,7 +13,10 @@ use highwater_shards::log::storage::claims::NodeFiles;
 use crate::metadata::collect::Collect as _;
 use crate::runtime::data_dir::DataDir;
 
-pub(super) struct DataDirReader<'a>(pub &'a DataDir);
+pub(super) struct DataDirReader<'a> {
+    pub data_dir: &'a DataDir,
+    pub journal_file_bytes: u64,
+}
 
 fn entries(folder: &Path) -> impl Iterator<Item = DirEntry> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten()
@@ -21,16 +24,20 @@ fn entries(folder: &Path) -> impl Iterator<Item = DirEntry> + use<> {
 
 impl NodeFiles for DataDirReader<'_> {
     fn checkpoint(&mut self, shard: ShardId) -> Option<Bytes> {
-        fs::read(self.0.journal_of(shard).join(FileName::Checkpoint.to_string())).ok().map(Bytes::from)
+        fs::read(self.data_dir.journal_of(shard).join(FileName::Checkpoint.to_string())).ok().map(Bytes::from)
     }
 
     fn journal_files(&mut self, shard: ShardId) -> Vec<(FileNo, u64)> {
         let sized = |entry: DirEntry| {
             Some((FileNo::parse(entry.file_name().to_str()?)?, entry.metadata().ok()?.len()))
         };
-        let mut files: Vec<_> = entries(&self.0.journal_of(shard)).filter_map(sized).collect();
+        let mut files: Vec<_> = entries(&self.data_dir.journal_of(shard)).filter_map(sized).collect();
         files.sort_unstable();
         files
+    }
+
+    fn journal_file_bytes(&self) -> u64 {
+        self.journal_file_bytes
     }
 
     fn read_journal(
@@ -41,7 +48,7 @@ impl NodeFiles for DataDirReader<'_> {
         len: u32,
     ) -> Result<Bytes, DiskError> {
         let read = || -> io::Result<Bytes> {
-            let mut file = File::open(self.0.journal_of(shard).join(file.to_string()))?;
+            let mut file = File::open(self.data_dir.journal_of(shard).join(file.to_string()))?;
             let mut bytes = Vec::with_capacity(len as usize);
             file.seek(SeekFrom::Start(position))?;
             file.take(len.into()).read_to_end(&mut bytes)?;
@@ -54,11 +61,11 @@ impl NodeFiles for DataDirReader<'_> {
 
     fn folders(&mut self) -> BTreeSet<PartitionId> {
         let named = |entry: DirEntry| Some(FolderName::parse(entry.file_name().to_str()?)?.0);
-        entries(&self.0.partitions()).filter_map(named).collect_tree()
+        entries(&self.data_dir.partitions()).filter_map(named).collect_tree()
     }
 
     fn has_segments(&mut self, partition: PartitionId) -> bool {
-        let folder = self.0.partitions().join(FolderName(partition).to_string());
+        let folder = self.data_dir.partitions().join(FolderName(partition).to_string());
         entries(&folder).any(|entry| entry.path().extension().is_some_and(|extension| extension == "log"))
     }
 }

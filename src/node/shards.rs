@@ -70,8 +70,8 @@ pub(super) fn shard_setups(
         own.map_or(0, |state| state.replicas.len())
     };
     let shards = u16::try_from(count).expect("the plan is bounded by its keys");
-    let homes =
-        Arc::new(check_homes(stored, shards, &mut data_dir_reader::DataDirReader(data_dir), replicas));
+    let mut files = data_dir_reader::DataDirReader { data_dir, journal_file_bytes: file };
+    let homes = Arc::new(check_homes(stored, shards, &mut files, replicas));
     let moves_partitions = count > 1 && config.cores.balance.unwrap_or(extensions.are_movable());
     let moves_clients = count > 1 && config.cores.balance != Some(false);
     let kafka = &config.kafka;

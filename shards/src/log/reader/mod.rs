@@ -46,9 +46,7 @@ use super::Slot;
 use super::disk::{DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, OpNo, SegmentName};
 use super::segment::SegmentMeta;
 use super::segment::format::Seed;
-use super::segment::index::{
-    BadIndex, INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES, Index, IndexEntry,
-};
+use super::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES, Index, IndexEntry};
 use crate::ids::{Map, Offset, PartitionId};
 use crate::time::Instant;
 
@@ -761,10 +759,7 @@ impl Reader {
         let (index, bad) = match result {
             Ok(bytes) => {
                 let loaded = Index::load(&name, bytes, segment_bytes);
-                // A crash leaves an unfinished write, or entries for batches that recovery has cut off the segment.
-                let is_unfinished = bytes.len() < INDEX_HEADER_BYTES
-                    || matches!(loaded.bad, Some(BadIndex::Beyond | BadIndex::CutShort));
-                (loaded.index, loaded.bad.map(|bad| (bad.to_string(), !is_unfinished)))
+                (loaded.index, loaded.bad.map(|bad| (bad.to_string(), !bad.is_unfinished())))
             }
             // A young segment has no index file yet.
             Err(error) => (Index::default(), Some((error.to_string(), *error != DiskError::Missing))),

@@ -191,6 +191,13 @@ pub enum BadIndex {
     Beyond,
 }
 
+impl BadIndex {
+    /// Whether a crash explains it, which leaves an unfinished write, or entries for batches that recovery has cut off.
+    pub(crate) fn is_unfinished(self) -> bool {
+        matches!(self, Self::Header(BadHeader::Short) | Self::CutShort | Self::Beyond)
+    }
+}
+
 impl Index {
     /// Reads the valid part of an index file. `segment_bytes` is the length of the segment.
     pub fn load(name: &SegmentName, bytes: &[u8], segment_bytes: u64) -> LoadedIndex {

@@ -30,6 +30,10 @@ pub trait NodeFiles {
     fn checkpoint(&mut self, shard: ShardId) -> Option<Bytes>;
     /// Returns the shard's journal files in order, with their sizes.
     fn journal_files(&mut self, shard: ShardId) -> Vec<(FileNo, u64)>;
+    /// Returns the configured size of a journal file. A full file that is smaller counts as cut short.
+    fn journal_file_bytes(&self) -> u64 {
+        JournalConfig::new(ShardId(0), 0).file_bytes
+    }
     fn read_journal(
         &mut self,
         shard: ShardId,
@@ -195,7 +199,7 @@ impl<F: NodeFiles> LogClaims<'_, F> {
         }
         for (shard, mut unclaimed) in (0..).map(ShardId).zip(unclaimed) {
             // A log that is younger than the checkpoint shows up in the journal, and most do so early.
-            let mut replay = ReadOnlyReplay::new(shard, self.starts[usize::from(shard.0)]);
+            let mut replay = self.replay(shard);
             while let Some((partition, lsn, _)) =
                 replay.next(self.files, if unclaimed.is_empty() { probe_bytes } else { u64::MAX })
             {
@@ -210,9 +214,13 @@ impl<F: NodeFiles> LogClaims<'_, F> {
         doubted
     }
 
+    fn replay(&self, shard: ShardId) -> ReadOnlyReplay {
+        ReadOnlyReplay::new(shard, self.starts[usize::from(shard.0)], self.files.journal_file_bytes())
+    }
+
     /// Adds the shard's journal to the claims on the `doubted` logs.
     fn read_journal(&mut self, shard: ShardId, doubted: &BTreeSet<PartitionId>) {
-        let mut replay = ReadOnlyReplay::new(shard, self.starts[usize::from(shard.0)]);
+        let mut replay = self.replay(shard);
         while let Some((partition, lsn, entry)) = replay.next(self.files, u64::MAX) {
             if doubted.contains(&partition) {
                 self.all.entry((partition, shard)).or_default().on_entry(lsn, &entry);
@@ -284,8 +292,9 @@ struct ReadOnlyReplay {
 }
 
 impl ReadOnlyReplay {
-    fn new(shard: ShardId, start: JournalStart) -> Self {
-        let config = JournalConfig { on_damage: OnDamage::Repair, ..JournalConfig::new(shard, 0) };
+    fn new(shard: ShardId, start: JournalStart, file_bytes: u64) -> Self {
+        let config =
+            JournalConfig { file_bytes, on_damage: OnDamage::Repair, ..JournalConfig::new(shard, 0) };
         Self { config, journal: Journal::new(config, start), bytes: 0 }
     }
 

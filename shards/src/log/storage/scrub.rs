@@ -375,7 +375,7 @@ impl Scrubber {
         }
     }
 
-    /// Removes an index that is damaged. That is no loss, and a power cut may cause it: reads rebuild one in memory.
+    /// Removes an index that is damaged, or that a crash has left unfinished. That is no loss: reads rebuild one in memory.
     fn on_index_checked(
         &mut self,
         core: &mut StorageCore,
@@ -383,14 +383,19 @@ impl Scrubber {
         name: SegmentName,
         read: Result<Bytes, DiskError>,
     ) {
-        let is_damaged = match read {
-            Ok(bytes) => Index::load(&name, &bytes, u64::MAX).bad.is_some(),
-            Err(error) => error.is_corruption(),
+        let fault = match read {
+            Ok(bytes) => Index::load(&name, &bytes, u64::MAX)
+                .bad
+                .map(|bad| if bad.is_unfinished() { "an unfinished" } else { "a damaged" }),
+            Err(error) => error.is_corruption().then_some("a damaged"),
         };
         let is_idle = core.logs.live(job.slot).is_some_and(|log| log.work.task.is_none());
-        if is_damaged && is_idle && core.logs.has_segment(job.slot, name) && self.is_check_current(core, &job)
+        if let Some(fault) = fault
+            && is_idle
+            && core.logs.has_segment(job.slot, name)
+            && self.is_check_current(core, &job)
         {
-            tracing::warn!(partition = %name.partition, index = %name, "removing a damaged index; no record is affected");
+            tracing::warn!(partition = %name.partition, index = %name, "removing {fault} index; no record is affected");
             core.issue(StorageOp::Scrub, |op| DiskOp::Remove { op, file: FileName::Index(name) });
             (self.job, self.is_waiting) = (Some(job), true);
         }

@@ -11,7 +11,7 @@ run but these:
 """
 
 from harness.case_runner import main, named
-from harness.fleet import ADOPTING, SMALL
+from harness.fleet import ADOPTING, NO_CHECKPOINT, SMALL
 from repair import absence_cases as absence
 from repair import damage_cases as files
 from repair import damage_matrix
@@ -32,7 +32,9 @@ DEFAULT = [
     ({}, named(files.journals_of_all_flipped, files.segments_of_all_flipped, files.only_replica_flipped)),
     ({}, named(files.first_segment_gone, files.first_compacted_segment_gone)),
     ({"settings": SMALL | SCRUBBED}, named(files.scrubber_finds_what_nobody_reads)),
-    ({"count": 1}, named(files.standalone_flipped)),
+    ({"count": 1}, named(files.standalone_flipped, files.segment_flipped_and_checkpoint_gone)),
+    ({"count": 1, "settings": SMALL | NO_CHECKPOINT}, named(files.torn_segment_before_first_checkpoint)),
+    ({"count": 1, "settings": SMALL | NO_CHECKPOINT}, named(files.journal_ends_with_a_full_file)),
 ]
 BY_NAME = [
     *(({"settings": (ADOPTING if "adopted" in kind else SMALL) | SCRUBBED}, damage_matrix.cells(kind)) for kind in KINDS),

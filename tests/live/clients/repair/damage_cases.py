@@ -228,3 +228,45 @@ def only_replica_flipped(fleet):
 
 def standalone_flipped(fleet):
     only_replica_flipped(fleet)
+
+
+def torn_segment_before_first_checkpoint(fleet):
+    """A power cut may tear a segment that was never synced. The journal still has all its records, so that is no damage."""
+    ledger = Ledger(fleet, "torn", (1,), size=10_000)
+    ledger.write(300)
+    fleet.until("a segment to be written", lambda: spoil.holding(ledger.folder(1).glob("*.log"), ledger.value(55)))
+    fleet.kill(1)
+    assert not spoil.find(fleet.data(1), "checkpoint"), "the node has made a checkpoint"
+    spoil.cut(*ledger.in_segment(1, 55))
+    fleet.start(1)
+    fleet.settle()
+    ledger.check()
+    same([line for line in fleet.log(1) if "damage" in line], [], "reports of damage")
+
+
+def journal_ends_with_a_full_file(fleet):
+    """A power cut may come between two files of the journal. That is no damage, whatever their size is."""
+    ledger = Ledger(fleet, "full", (1,))
+    # Each write takes one sector, so the first file is filled to its last byte.
+    ledger.write(300, batch=1)
+    fleet.kill(1)
+    first, _ = ledger.in_journal(1, 0)
+    for later in set(first.parent.glob("*.journal")) - {first}:
+        spoil.zero(later, 0)
+    fleet.start(1)
+    fleet.settle()
+    same([line for line in fleet.log(1) if "damage" in line], [], "reports of damage")
+
+
+def segment_flipped_and_checkpoint_gone(fleet):
+    ledger = Ledger(fleet, "rebuilt", (1,))
+    ledger.write(100)
+    push_out(fleet, 1, ledger.value(55))
+    fleet.stop(1)
+    segment, position = ledger.in_segment(1, 55)
+    spoil.flip(segment, position)
+    for checkpoint in spoil.find(fleet.data(1), "checkpoint"):
+        spoil.remove(checkpoint)
+    fleet.start(1)
+    is_report = lambda line: "WARN" in line and "damaged" in line and f"{ledger.folder_name}/{segment.name}" in line
+    fleet.until("the node to report the segment", lambda: any(map(is_report, fleet.log(1))))

@@ -99,7 +99,10 @@ impl JournalRecovery {
                 bytes_after: self.bytes_after,
                 damaged: self.damaged,
             };
-            tracing::warn!(shard = %self.config.shard, ?cut, "the journal ends here; what follows is a torn write or damage");
+            // The shard reports every truncation, also the usual one after a crash.
+            if self.damaged {
+                tracing::warn!(shard = %self.config.shard, ?cut, "the journal ends here; what follows is damaged");
+            }
             self.report.cut = Some(cut);
         }
         if self.damaged {

@@ -13,6 +13,7 @@
 mod homes;
 mod rebuild;
 mod salvage;
+mod unread;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use bytes::Bytes;
 use self::homes::Homes;
 use self::rebuild::{LogHole, RebuildOutput, StorageRebuild};
 use self::salvage::LogReplayState;
+use self::unread::UnreadSegments;
 use super::applier::Applier;
 use super::core::StorageCore;
 use super::disk_queue::StorageOp;
@@ -59,6 +61,7 @@ pub(super) struct StorageRecovery {
     pending_drops: BTreeSet<PartitionId>,
     /// Gaps in the logs, in ascending order for each log.
     holes: BTreeMap<Slot, Vec<LogHole>>,
+    unread: UnreadSegments,
     entries: u64,
 }
 
@@ -102,6 +105,7 @@ impl StorageRecovery {
             damaged: BTreeMap::new(),
             pending_drops: BTreeSet::new(),
             holes: BTreeMap::new(),
+            unread: UnreadSegments::default(),
             entries: 0,
         }
     }
@@ -235,7 +239,9 @@ impl StorageRecovery {
                 }
                 applier.core.fail(FatalReason::CheckpointUnread { error });
             }
-            (StorageRecoveryStage::Rebuilding(rebuild), event) => rebuild.handle(applier.core, event),
+            (StorageRecoveryStage::Rebuilding(rebuild), event) => {
+                rebuild.handle(applier.core, event, &mut self.unread)
+            }
             (stage, event) => unreachable!("{event:?} answers nothing of {stage:?}"),
         }
     }
@@ -430,6 +436,7 @@ impl StorageRecovery {
         if self.skips_entry(applier.core, slot, base.plus(header.offsets()), lsn) {
             return;
         }
+        self.unread.on_replayed(partition, base);
         let is_first = self.on_first_replayed_batch(applier, slot, base, lsn);
         let log = applier.core.logs.get(slot).expect("it was just found");
         let is_unknown = is_first && log.segments.is_empty() && log.end == Offset::ZERO;
@@ -544,6 +551,7 @@ impl StorageRecovery {
         handoffs: &mut LogHandoffs,
         report: RecoveryReport,
     ) -> Option<RecoveryOutcome> {
+        self.unread.report();
         let start = applier.core.end_recovery();
         let mut damaged = self.resolve_replay_gaps(applier.core)?;
         let damaged_logs = damaged.len() as u64;

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
+use super::unread::UnreadSegments;
 use crate::batch::{BatchHeader, max_timestamp_ms};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerId};
 use crate::log::checkpoint::{LogState, ProducedBatch, ProducerState};
@@ -190,7 +191,11 @@ impl LogRebuild {
 
     /// Scans `window`, the bytes just read from the current segment. Returns the file and position to read next, or
     /// `None` at the segment's end. Fails with the file's name and format version if that version is not supported.
-    fn window(&mut self, window: &Bytes) -> Result<Option<(FileName, u64)>, (FileName, u32)> {
+    fn window(
+        &mut self,
+        window: &Bytes,
+        unread: &mut UnreadSegments,
+    ) -> Result<Option<(FileName, u64)>, (FileName, u32)> {
         let mut segment = self.segment.take().expect("a window belongs to a segment");
         let file = FileName::Segment(segment.name);
         let mut at = segment.meta.bytes;
@@ -200,7 +205,7 @@ impl LogRebuild {
                 Ok(header) => header,
                 Err(BadHeader::Version(version)) => return Err((file, version)),
                 Err(bad) => {
-                    tracing::warn!(%file, %bad, "skipping a segment without a valid header");
+                    unread.note(segment.name, 0, segment.name.base, bad);
                     return Ok(None);
                 }
             };
@@ -249,12 +254,7 @@ impl LogRebuild {
         };
         segment.meta.bytes = segment.meta.bytes.max(SEGMENT_HEADER_BYTES as u64);
         if let Some(bad) = bad {
-            let (position, offset) = (segment.meta.bytes, segment.meta.end);
-            let partition = self.state.partition;
-            tracing::warn!(
-                %partition, %file, position, %offset, %bad,
-                "ignoring the rest of the segment, which is damaged or incomplete"
-            );
+            unread.note(segment.name, segment.meta.bytes, segment.meta.end, bad);
         }
         if segment.meta.end > segment.meta.base {
             if let Some(last) = self.state.segments.last() {
@@ -318,7 +318,7 @@ impl StorageRebuild {
         core.issue(StorageOp::Recovery, |op| DiskOp::Read { op, file, position, len });
     }
 
-    pub fn handle(&mut self, core: &mut StorageCore, event: DiskEvent) {
+    pub fn handle(&mut self, core: &mut StorageCore, event: DiskEvent, unread: &mut UnreadSegments) {
         let suspect_gaps = SuspectGaps { start: core.is_repair_enabled, gaps: core.salvages() };
         let event = match event {
             DiskEvent::Read { op, result: Err(error) } if suspect_gaps.gaps && error.is_corruption() => {
@@ -346,7 +346,7 @@ impl StorageRebuild {
             }
             DiskEvent::Read { result: Ok(window), .. } => {
                 let log = self.log.as_mut().expect("its segment was read");
-                match log.window(&window) {
+                match log.window(&window, unread) {
                     Ok(None) => {}
                     Ok(Some((file, position))) => self.read_segment(core, file, position),
                     Err((file, version)) => core.fail(FatalReason::SegmentFormat { file, version }),
