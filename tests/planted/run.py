@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks that the simulator finds each planted bug.
+"""Checks that the simulator, or a power cut, finds each planted bug.
 
 Each patch plants one bug behind the switch `planted!("NAME")`, which switch.rs defines. This script applies the patches to a
 copy of the last commit and builds the simulator once. It then runs each bug alone, with its name in the variable PLANTED.
@@ -14,7 +14,10 @@ The first line of a patch begins with what is expected of the bug, in one or mor
   survived: WORLD.           the world finds nothing, because another safeguard holds
 
 The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them, and the
-name of a test stands for the seed. Each patch must apply alone, and also after the patches that precede it in the alphabet.
+name of a test stands for the seed. The world `power` is for bugs in the real driver: a node must lose what it has acknowledged
+in a case of tests/live/clients/faults/power_cuts.py, whose name stands for the seed. That world needs root.
+
+Each patch must apply alone, and also after the patches that precede it in the alphabet.
 """
 
 import argparse
@@ -34,7 +37,7 @@ ROOT = HERE.parents[1]
 SEEDS = HERE / "seeds.txt"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 PATCHES = {patch.stem: patch for patch in sorted(HERE.glob("*.patch"))}
-RULES = "rules"
+RULES, POWER = "rules", "power"
 # The simulator's arguments for each world, and the number of seeds after which a search gives up.
 WORLDS = {
     "log": ("--node log", 1000),
@@ -67,8 +70,8 @@ def cases(verdict):
     for name, patch in PATCHES.items():
         stated = re.findall(r"(?:^|(?<=\. ))(world|survived)(?: with (\w+))?: ([a-z]+)\.", patch.read_text().partition("\n")[0])
         for said, other, world in stated or [("world", "", "log")]:
-            if world != RULES and world not in WORLDS:
-                sys.exit(f"{patch.name} names the world {world}; there are: {', '.join([RULES, *WORLDS])}")
+            if world not in (RULES, POWER, *WORLDS):
+                sys.exit(f"{patch.name} names the world {world}; there are: {', '.join([RULES, POWER, *WORLDS])}")
             if said == verdict:
                 yield Case(f"{name},{other}" if other else name, world)
 
@@ -115,18 +118,22 @@ class Build:
     def __init__(self, worlds):
         built = TARGET / "planted"
         self.source, self.simulator = built / "source", built / "search/highwater-sim"
+        self.node, self.clients = built / "debug/highwater", TARGET / "live-clients/venv"
         with tempfile.TemporaryDirectory() as work:
             lay_source(patched_index(Path(work)), Path(work) / "source", self.source)
         self.variables = os.environ | {"CARGO_TARGET_DIR": str(built), "PLANTED": ""}
-        if worlds - {RULES}:
+        if worlds & set(WORLDS):
             self.cargo("build", "--package=highwater-sim")
+        if POWER in worlds:
+            self.cargo("build", "--package=highwater", "--bin=highwater", profile="dev")
+            subprocess.run([ROOT / "tests/live/clients/venv.sh", self.clients], check=True)
         if RULES in worlds:
             quickly = [f"--config=profile.search.package.highwater-shards.{it}" for it in ("opt-level=0", "debug-assertions=true")]
             messages = self.cargo("test", "--no-run", "--package=highwater-shards", "--lib", *quickly)
             self.rules = re.findall(r'"executable":"([^"]+)"', messages)[-1]
 
-    def cargo(self, *words):
-        command = ["cargo", *words, "--locked", "--profile=search", "--message-format=json-render-diagnostics"]
+    def cargo(self, *words, profile="search"):
+        command = ["cargo", *words, "--locked", f"--profile={profile}", "--message-format=json-render-diagnostics"]
         done = subprocess.run(command, cwd=self.source, env=self.variables, stdout=subprocess.PIPE, text=True, check=False)
         if done.returncode:
             sys.exit("FAILED  the source does not build with the planted bugs: the compiler's errors show where")
@@ -137,6 +144,11 @@ class Build:
         if case.world == RULES:
             command = [self.rules, *(["--exact", seed] if seed else ["shard::tests::"])]
             named = r"(?m)^test (\S+) \.\.\. FAILED"
+        elif case.world == POWER:
+            script = ROOT / "tests/live/clients/faults/power_cuts.py"
+            command = [self.clients / "bin/python", script, self.node, seed or "ext4/uring/1"]
+            # Any other failure is not the effect of a missing flush.
+            named = r"(?m)^FAILED  (\S+): lost "
         else:
             words, count = WORLDS[case.world]
             command = [self.simulator, *words.split(), "--jobs", "1", *(["--seed", seed] if seed else ["--count", str(count)])]
@@ -148,7 +160,7 @@ class Build:
         found = re.search(named, done.stdout)
         if not found:
             raise ChildProcessError(f"the program ended with status {done.returncode}: {done.stdout[-300:]}")
-        why = re.search(r"(?m)^FAILED seed \d+: (.*)|(panicked at .*)", done.stdout)
+        why = re.search(r"(?m)^FAILED (?:seed \d+| \S+): (.*)|(panicked at .*)", done.stdout)
         return Failure(found[1], (why[1] or why[2])[:140] if why else "")
 
 
@@ -173,7 +185,7 @@ def survive(build, case, _):
 def read_seeds():
     seeds = {}
     for number, line in enumerate(SEEDS.read_text().splitlines(), 1):
-        if kept := re.fullmatch(rf"(\S+) ({RULES}) (\S+)|(\S+) (\w+) (\d+)", line.strip()):
+        if kept := re.fullmatch(rf"(\S+) ({RULES}|{POWER}) (\S+)|(\S+) (\w+) (\d+)", line.strip()):
             bugs, world, seed = filter(None, kept.groups())
             seeds[Case(bugs, world)] = seed
         elif line.strip():
@@ -194,7 +206,7 @@ def parse_options():
     parser.add_argument("--survived", action="store_true", help="check the bugs that must be survived instead, on all seeds")
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="bugs at a time (default: all cores)")
     options = parser.parse_args()
-    if unknown := set(options.names) - {RULES, *WORLDS, *PATCHES}:
+    if unknown := set(options.names) - {RULES, POWER, *WORLDS, *PATCHES}:
         parser.error(f"no world or patch is called {', '.join(sorted(unknown))}")
     if options.jobs < 1:
         parser.error("--jobs takes 1 or more")
