@@ -254,10 +254,17 @@ impl TaskEnv {
         self.within(PATIENCE, reply).await?.ok()
     }
 
-    pub fn send_request(&self, node: usize, request: Request, sender: oneshot::Sender<Reply>) {
+    /// Returns the key of `sender` in [`Self::replies`].
+    pub fn send_request(
+        &self,
+        node: usize,
+        request: Request,
+        sender: oneshot::Sender<Reply>,
+    ) -> (usize, u64) {
         let id = OF_APPS | self.executor.number();
         self.replies.borrow_mut().insert((node, id), sender);
         self.effects.borrow_mut().push(TaskEffect::Request(node, LocalId(id), request));
+        (node, id)
     }
 
     /// Runs an operation on a shard, as a thread of its node does. Returns `None` if the node is down or goes down.

@@ -118,6 +118,7 @@ impl Process {
         images: watch::Sender<Arc<Image>>,
         mut commands: mpsc::Receiver<(Request, oneshot::Sender<Reply>)>,
     ) {
+        let mut requests = Vec::new();
         loop {
             tokio::select! {
                 biased;
@@ -131,11 +132,13 @@ impl Process {
                 },
                 Some((request, reply)) = commands.recv() => {
                     if self.stopped_at.get().is_none() {
-                        self.env.send_request(node, request, reply);
+                        requests.push(self.env.send_request(node, request, reply));
                     }
                 }
             }
         }
+        // A real engine's control core ends with it, while the simulated node may go on.
+        requests.iter().for_each(|key| drop(self.env.replies.borrow_mut().remove(key)));
         let visitors = Vec::from_iter(self.visitors.borrow().values().cloned());
         visitors.iter().for_each(|answers| answers.on_end());
         self.connections.borrow().iter().filter_map(Weak::upgrade).for_each(|connection| connection.reset());
@@ -317,5 +320,29 @@ impl Drop for SimVisitor {
     fn drop(&mut self) {
         let answers = self.0.get().visitors.borrow_mut().remove(&self.1);
         drop(answers);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::config::{self, HANDLES_FROM};
+
+    #[test]
+    fn a_stopped_engine_leaves_no_request_waiting_for_its_node() {
+        let env = TaskEnv::new(&config::of_seed(HANDLES_FROM, false));
+        let (process, _handles) = Process::start(&env, &Network::new(&env), None);
+        let ((events, inbox), (commands, requests)) = (mpsc::unbounded_channel(), mpsc::channel(1));
+        process.spawn(Rc::clone(&process).serve(0, inbox, watch::Sender::default(), requests));
+        let (reply, mut answer) = oneshot::channel();
+        assert!(commands.try_send((Request::NewProducerId, reply)).is_ok());
+        let mut answer_after_a_turn = || {
+            env.executor.run(Instant::ZERO, &|_| Instant::ZERO);
+            answer.try_recv().err()
+        };
+        assert_eq!(answer_after_a_turn(), Some(oneshot::error::TryRecvError::Empty));
+        assert!(events.send(NodeEvent::Stopped).is_ok());
+        assert_eq!(answer_after_a_turn(), Some(oneshot::error::TryRecvError::Closed));
+        process.kill();
     }
 }
