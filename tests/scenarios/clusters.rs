@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use highwater_shards::ids::ShardId;
 use highwater_shards::mail::Durability;
-use highwater_sim::cluster::config::{self, FORGETTING_FROM, HANDLES_FROM, MIRROR_FROM, SWARM_FROM};
+use highwater_sim::cluster::config::{
+    self, FORGETTING_FROM, HANDLES_FROM, MIRROR_FROM, SWARM_FROM, TRANSACTIONS_FROM,
+};
 use highwater_sim::cluster::scenario::Scenario;
 use highwater_sim::cluster::users::USER_SEEDS;
 use highwater_sim::cluster::{self, ClusterBuilder};
 use highwater_sim::config::{Config, Features, SimTopic};
 use highwater_sim::disk::CrashKind;
 use highwater_sim::run::{NodeKind, RunParams};
-use highwater_sim::world::{Counts, RunOutcome, SimFault, SimWorld};
+use highwater_sim::world::{ControlFault, Counts, RunOutcome, SimFault, SimWorld};
 
 use crate::{check_determinism, check_paths, in_parallel, share_of};
 
@@ -110,6 +112,23 @@ fn failed_reads_lose_the_checkpoint_or_the_journal_of_only_one_node() {
         let RunOutcome { violation, counts, .. } = SimWorld::new(config, ClusterBuilder, false).run();
         assert_eq!((violation, counts.state_reads_lost), (None, 1), "seed {seed}");
         assert!(counts.disk_ops_failed > 1, "seed {seed}: the situation was not reached");
+    }
+}
+
+#[test]
+fn the_audit_of_transactions_follows_a_partition_that_moves() {
+    let ms = Duration::from_millis;
+    for seed in TRANSACTIONS_FROM..TRANSACTIONS_FROM + share_of(30) {
+        let mut config = config::with(seed, Features::default());
+        config.topics.iter_mut().for_each(|topic| (topic.replicas, topic.isr_min) = (1, 1));
+        config.duration = ms(1000);
+        // The moves begin when the faults have ended.
+        config.script = Vec::from_iter(
+            (0..150).map(|at| (ms(2120 + 10 * at), SimFault::Metadata(ControlFault::Operate))),
+        );
+        let RunOutcome { violation, counts, .. } = SimWorld::new(config, ClusterBuilder, false).run();
+        assert_eq!(violation, None, "seed {seed}");
+        assert!(counts.replicas_moved > 0, "seed {seed}: the situation was not reached");
     }
 }
 

@@ -249,10 +249,8 @@ impl TxnWorkload {
             TxnClientRole::Consumer(consumer) => {
                 let replicas = image.partition(consumer.partition).map_or(&[][..], |state| &state.replicas);
                 if !replicas.contains(&node_id(consumer.node)) && self.stage == TxnWorkloadStage::Audit {
-                    // Beside applications, a partition may move meanwhile to a node whose consumer is done.
-                    let Some(other) = replicas.first().filter(|_| cx.config.has_apps()) else {
-                        return self.finish(at, cx);
-                    };
+                    // The partition may move meanwhile to a node whose consumer is done.
+                    let other = replicas.first().expect("a partition has a replica");
                     *consumer = SimTxnConsumer::new(index_of(*other), consumer.partition);
                 }
                 let SimTxnConsumer { node, partition, next, .. } = *consumer;
