@@ -29,8 +29,9 @@ use crate::net::{index_of, node_id};
 pub const NODES: [usize; 3] = [0, 1, 2];
 /// The partition under test.
 pub const PARTITION: PartitionId = PartitionId { topic: TopicId(1), index: PartitionIndex(0) };
-/// Two batches of [`super::verbs`] fill a segment.
-const SEGMENT_BYTES: u32 = 330;
+/// The bytes that a batch of [`super::verbs`] takes in a segment, and those of the header, both rounded up.
+const BATCH_BYTES: u32 = 120;
+const SEGMENT_HEADER_BYTES: u32 = 90;
 const JOURNAL_FILE_BYTES: u64 = 32 * 1024;
 /// The leader of the metadata log is none of the three, so the metadata can change whichever of them are down.
 const CONTROLLER: NodeId = NodeId(9);
@@ -67,6 +68,7 @@ pub struct SmallCluster {
     answers: Vec<(u64, Answer)>,
     /// The last number of a connection or an operation.
     last_number: u64,
+    segment_bytes: u32,
     pub prints: bool,
 }
 
@@ -124,7 +126,7 @@ impl SmallNode {
 }
 
 impl SmallCluster {
-    pub fn new(prints: bool) -> Self {
+    pub fn new(segment_batches: u32, prints: bool) -> Self {
         let node =
             |node| SmallNode::down(ControlHarness::new(node_id(node)), SmallDisk::default(), [].into());
         Self {
@@ -135,6 +137,7 @@ impl SmallCluster {
             log: MetadataLogOracle::new(),
             answers: Vec::new(),
             last_number: 0,
+            segment_bytes: SEGMENT_HEADER_BYTES + segment_batches * BATCH_BYTES,
             prints,
         }
     }
@@ -327,7 +330,7 @@ impl SmallCluster {
                     if let FromControl::Delta { assign, .. } = &mut message {
                         // A topic's settings do not go as low.
                         let own = assign.iter_mut().filter(|it| it.partition == PARTITION);
-                        own.for_each(|it| it.config.log.segment_bytes = SEGMENT_BYTES);
+                        own.for_each(|it| it.config.log.segment_bytes = self.segment_bytes);
                     }
                     self.give(node, Input::Control(message));
                 }

@@ -30,6 +30,8 @@ pub struct Laws {
     /// The damage that the victim has started with, until it is proven again.
     pub damage: Option<Damage>,
     has_flipped_bits: bool,
+    /// Whether a bit has flipped in a record that was not committed, so that no other replica need have it.
+    has_flipped_only_copy: bool,
     /// Whether the faults exceed what the settings survive, so that nothing is promised.
     pub is_beyond_budget: bool,
     /// The end of the records that were committed when all disks last kept up.
@@ -89,15 +91,22 @@ impl Laws {
         let is_weak = self.weakest.is_replicated || self.weakest.has_min_of_one;
         let has_one_copy =
             self.metadata.iter().flat_map(|(_, quorum)| quorum).any(|quorum| quorum.assured < 2);
-        is_weak && (has_one_copy || self.holders.iter().all(|&node| Some(node) == self.victim))
+        // Only where a commit takes two replicas can a leader tell that its hole was not committed (rule R43).
+        let must_keep_hole = self.has_flipped_only_copy && self.weakest.has_min_of_one;
+        must_keep_hole
+            || (is_weak && (has_one_copy || self.holders.iter().all(|&node| Some(node) == self.victim)))
     }
 
-    /// `damage` is `None` for a flipped bit in a node that runs.
-    pub fn on_damage(&mut self, node: usize, damage: Option<Damage>) {
+    pub fn on_damage(&mut self, node: usize, damage: Damage) {
         self.victim = Some(node);
-        self.has_flipped_bits |= damage.is_none();
         // An older disk stays one, whatever else happens to it.
-        self.damage = self.damage.filter(|&before| before == Damage::OlderDisk).or(damage).or(self.damage);
+        self.damage = self.damage.filter(|&before| before == Damage::OlderDisk).or(Some(damage));
+        self.is_beyond_budget |= self.depends_on_victim();
+    }
+
+    pub fn on_flip(&mut self, node: usize, offset: Offset) {
+        (self.victim, self.has_flipped_bits) = (Some(node), true);
+        self.has_flipped_only_copy |= self.promised_end() <= offset;
         self.is_beyond_budget |= self.depends_on_victim();
     }
 
@@ -191,7 +200,14 @@ impl Laws {
     pub fn hash(&self, hasher: &mut impl Hasher) {
         (self.settings, self.weakest, self.victim, self.damage, self.has_flipped_bits, self.has_lost_memory)
             .hash(hasher);
-        (self.flushed, self.asked_start, self.answered_start, self.causes.history()).hash(hasher);
+        (
+            self.has_flipped_only_copy,
+            self.flushed,
+            self.asked_start,
+            self.answered_start,
+            self.causes.history(),
+        )
+            .hash(hasher);
         format!("{:?}", self.metadata.as_ref().map(|(_, quorum)| quorum)).hash(hasher);
         format!("{:?}", NODES.map(|node| self.causes.last_seen(node_id(node)))).hash(hasher);
     }

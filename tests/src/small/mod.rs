@@ -39,7 +39,7 @@ pub struct Coverage {
 
 /// The state of a world before a script: a cluster that is down, or none, and the verbs that follow.
 struct Origin {
-    settings: Settings,
+    world: SmallWorld,
     down: Option<SmallCluster>,
     verbs: Vec<Verb>,
 }
@@ -55,10 +55,10 @@ enum Outcome {
 impl Origin {
     fn of(world: SmallWorld) -> Self {
         let verbs = Verb::parse_all(world.prepared.script).expect("a prepared state has valid verbs");
-        let mut origin = Self { settings: world.settings, down: None, verbs: verbs.clone() };
+        let mut origin = Self { world, down: None, verbs: verbs.clone() };
         // A failure here shows again in the empty script.
         let _ = guarded(|| {
-            let mut cluster = SmallCluster::founded(world.settings, false)?;
+            let mut cluster = SmallCluster::founded(world, false)?;
             for (at, &verb) in verbs.iter().enumerate() {
                 cluster.apply(verb)?;
                 if let Some(down) = cluster.copy() {
@@ -72,7 +72,7 @@ impl Origin {
 
     fn run(&self, script: &[Verb], seen: &mut BTreeSet<u64>) -> Result<Outcome, Violation> {
         let down = self.down.as_ref().and_then(SmallCluster::copy);
-        let mut cluster = down.map_or_else(|| SmallCluster::founded(self.settings, false), Ok)?;
+        let mut cluster = down.map_or_else(|| SmallCluster::founded(self.world, false), Ok)?;
         self.verbs.iter().chain(script).try_for_each(|&verb| cluster.apply(verb))?;
         if cluster.laws.is_beyond_budget {
             return Ok(Outcome::BeyondBudget);
@@ -133,7 +133,7 @@ impl SmallWorld {
 
     /// Runs one script. With `prints`, it prints the state after each verb.
     pub fn run(self, script: &[Verb], prints: bool) -> CheckResult {
-        let mut cluster = SmallCluster::founded(self.settings, prints)?;
+        let mut cluster = SmallCluster::founded(self, prints)?;
         let prepared = Verb::parse_all(self.prepared.script).expect("a prepared state has valid verbs");
         prepared.iter().chain(script).try_for_each(|&verb| cluster.apply(verb))?;
         cluster.finish()

@@ -169,37 +169,51 @@ impl fmt::Display for Settings {
 pub struct Prepared {
     pub name: &'static str,
     pub script: &'static str,
+    /// How many batches fill a segment.
+    pub segment_batches: u32,
+}
+
+const fn prepared(name: &'static str, script: &'static str) -> Prepared {
+    Prepared { name, script, segment_batches: 2 }
 }
 
 /// The comments hold for the default settings. The same verbs lead to other states under other settings.
-pub const PREPARED: [Prepared; 8] = [
+pub const PREPARED: [Prepared; 9] = [
     // All replicas have the same records, and are in sync.
-    Prepared { name: "whole", script: "Write Write BackUp:1 Write Age" },
+    prepared("whole", "Write Write BackUp:1 Write Age"),
+    // All have the last record, but node 1 has heard no acknowledgement, and node 3 hears nothing more.
+    prepared("inherited", "Write Deaf:1 Write Deaf:3"),
     // Node 2 leads, and has another record than the one that node 1 has left on node 3.
-    Prepared { name: "forked", script: "Write Deaf:2 Write Deaf:3 Crash:1 Deaf:2 Write" },
+    prepared("forked", "Write Deaf:2 Write Deaf:3 Crash:1 Deaf:2 Write"),
     // Node 1 has truncated whole segments, and node 3 has been down since before.
-    Prepared {
-        name: "truncated",
-        script: "Write Crash:3 Deaf:2 Write Write Write Crash:1 Deaf:2 Write Write Write Write Start:1 Write Age",
-    },
+    prepared(
+        "truncated",
+        "Write Crash:3 Deaf:2 Write Write Write Crash:1 Deaf:2 Write Write Write Write Start:1 Write Age",
+    ),
     // Node 2 leads alone. It has truncated records of a later epoch than the committed ones in their place.
-    Prepared {
-        name: "overtaken",
-        script: "Write Write Deaf:2 Write Write Deaf:3 Crash:1 Deaf:2 Write Write Crash:2 Deaf:3 Start:1 Start:2 \
+    prepared(
+        "overtaken",
+        "Write Write Deaf:2 Write Write Deaf:3 Crash:1 Deaf:2 Write Write Crash:2 Deaf:3 Start:1 Start:2 \
                  Crash:1 Crash:3 Write Age",
-    },
+    ),
     // Nodes 2 and 3 are down, and have not heard that their record is committed. Node 1 has gone on in a later epoch.
-    Prepared {
-        name: "unaware",
-        script: "Deaf:1 Write Deaf:2 Deaf:3 Deaf:1 CrashAll Deaf:2 Deaf:3 Start:1 LongWait Write Write Write Age",
-    },
+    prepared(
+        "unaware",
+        "Deaf:1 Write Deaf:2 Deaf:3 Deaf:1 CrashAll Deaf:2 Deaf:3 Start:1 LongWait Write Write Write Age",
+    ),
     // Only node 3 runs. It has not heard that its records are committed, and has missed a whole epoch.
-    Prepared {
-        name: "behind",
-        script: "Deaf:1 Write Write Deaf:3 Deaf:1 Crash:1 Start:1 Write Write Age CrashAll Deaf:3 Start:3",
-    },
+    prepared(
+        "behind",
+        "Deaf:1 Write Write Deaf:3 Deaf:1 Crash:1 Start:1 Write Write Age CrashAll Deaf:3 Start:3",
+    ),
     // All nodes are down, and the backup of node 1 has a record that is deleted since.
-    Prepared { name: "deleted", script: "Write Write Write BackUp:1 Delete CrashAll" },
-    // Node 1 leads alone and has holes: in a committed record that only node 3 has too, and in its last one.
-    Prepared { name: "holes", script: "Write Crash:2 Write Crash:3 Write Write Age FlipSecond:1 FlipLast:1" },
+    prepared("deleted", "Write Write Write BackUp:1 Delete CrashAll"),
+    // Node 1 has two holes in one segment: in a record that node 2 lacks, and in its last one. Node 3 catches up slowly.
+    Prepared {
+        segment_batches: 4,
+        ..prepared(
+            "holes",
+            "Write Crash:2 Write Crash:3 Write Write Age FlipSecond:1 FlipLast:1 SlowDisk:3 Start:3",
+        )
+    },
 ];

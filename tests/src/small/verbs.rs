@@ -12,8 +12,9 @@ use highwater_shards::repair::ShardCommand;
 use highwater_shards::shard::{Input, ReplicaOffsets};
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::SmallWorld;
 use super::cluster::{NODES, PARTITION, SmallCluster};
-use super::script::{Damage, Fault, Settings, Verb};
+use super::script::{Damage, Fault, Verb};
 use crate::checkers::{CheckResult, Violation, broken, committed, content, liveness};
 use crate::cluster::controls::operator::{prefer_another, set};
 use crate::net::node_id;
@@ -41,8 +42,8 @@ fn batch() -> Bytes {
 
 impl SmallCluster {
     /// Returns a cluster in which node 1 leads the empty partition.
-    pub fn founded(settings: Settings, prints: bool) -> Result<Self, Violation> {
-        let mut cluster = Self::new(prints);
+    pub fn founded(SmallWorld { prepared, settings }: SmallWorld, prints: bool) -> Result<Self, Violation> {
+        let mut cluster = Self::new(prepared.segment_batches, prints);
         NODES.into_iter().try_for_each(|node| cluster.start(node))?;
         cluster.pass(STEP)?;
         let topic = |id: TopicId, replicas, config| CreateTopic {
@@ -149,7 +150,7 @@ impl SmallCluster {
             Verb::Damage(node, damage) => {
                 self.crash(node);
                 self.nodes[node].disk.damage(damage);
-                self.laws.on_damage(node, Some(damage));
+                self.laws.on_damage(node, damage);
                 self.boot(node)?;
             }
             Verb::FlipLast(node) | Verb::FlipSecond(node) => {
@@ -158,7 +159,7 @@ impl SmallCluster {
                 let base = if verb == Verb::FlipLast(node) { end.saturating_sub(records) } else { records };
                 let header = [&base.to_be_bytes()[..], &batch()[8..12]].concat();
                 if self.nodes[node].disk.flip_before(&header) {
-                    self.laws.on_damage(node, None);
+                    self.laws.on_flip(node, Offset(base));
                     self.verify(node);
                 }
             }
