@@ -94,7 +94,7 @@ marks! {
     CommittedTruncated,
     /// A follower empties its log and restarts it where its leader's begins.
     LogRestarts,
-    /// A follower notes on its disk that it has reached the start of a leader epoch.
+    /// A replica notes on its disk that it has reached the start of a leader epoch.
     EpochJoined,
     /// A replica lowers its trust, because it is about to give up committed records.
     Relinquishes,

@@ -1,11 +1,10 @@
 //! What a replica knows about how complete it is: its position in a comparison of logs, and the part of its log that its
 //! producers and transactions do not reflect yet. This module is pure.
 
-use super::leader::EpochJoin;
+use super::Partition;
 use super::producers::Producers;
-use super::{Partition, PartitionRole};
 use crate::batch::BatchHeader;
-use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionEpoch};
+use crate::ids::{NodeId, Offset, PartitionEpoch};
 use crate::stream::ReplicaLogInfo;
 use crate::time::Instant;
 use crate::transaction::ledger::Entry;
@@ -17,44 +16,6 @@ impl Partition {
 
     pub(crate) fn partition_epoch(&self) -> PartitionEpoch {
         self.partition_epoch
-    }
-
-    pub(crate) fn joined_epoch(&self) -> Option<LeaderEpoch> {
-        self.joined.map(|(epoch, _)| epoch).max(self.position().1)
-    }
-
-    /// Records that the log has reached the start of `epoch`.
-    pub(crate) fn join(&mut self, epoch: LeaderEpoch) {
-        self.joined = self.joined.max(Some((epoch, self.ends.log)));
-    }
-
-    /// Keeps a new leader's high watermark where it is until the journal write `sequence` is durable.
-    pub(crate) fn join_as_leader(&mut self, sequence: u64) {
-        let PartitionRole::Leader(leader) = &mut self.role else { return };
-        leader.join = EpochJoin::Flushing(sequence);
-        let epoch = leader.epoch;
-        self.join(epoch);
-    }
-
-    /// Whether this leader still has to write that it has joined its epoch.
-    pub(crate) fn is_join_refused(&self) -> bool {
-        self.leader().is_ok_and(|leader| leader.join == EpochJoin::Flushing(u64::MAX))
-    }
-
-    /// Notes that the journal is durable up to the write `sequence`.
-    pub(crate) fn on_join_flushed(&mut self, sequence: u64) {
-        if let PartitionRole::Leader(leader) = &mut self.role
-            && matches!(leader.join, EpochJoin::Flushing(needed) if needed <= sequence)
-        {
-            leader.join = EpochJoin::Durable;
-            self.advance_high_watermark();
-        }
-    }
-
-    /// Whether this replica waits for its shard's journal, which no other shard could report on.
-    pub(crate) fn awaits_journal(&self) -> bool {
-        self.ends.flushed < self.ends.log
-            || self.leader().is_ok_and(|leader| matches!(leader.join, EpochJoin::Flushing(_)))
     }
 
     /// Returns the offset at which this leader's epoch begins.

@@ -24,7 +24,6 @@ pub(super) struct LeaderRole {
     /// not know which records were committed by earlier leaders (rules R3 and R16 in `shards/README.md`).
     pub epoch_start: Offset,
     pub in_sync: InSync,
-    pub join: EpochJoin,
     /// Whether it takes no records, because its disk stands still and it has asked a follower to take the lead.
     pub is_resigning: bool,
     /// The producers with a transaction that the coordinator verified in this leader epoch. An entry is removed when
@@ -35,17 +34,6 @@ pub(super) struct LeaderRole {
     pub marked: BTreeMap<ProducerId, CoordinatorStamp>,
     /// New producers whose first batch has arrived, but is not in the log yet.
     pub starting: BTreeMap<ProducerId, ProducerEpoch>,
-}
-
-/// Whether a leader's disk says that it has joined its epoch. Until a quorum's disks say so, the records of earlier epochs
-/// could lose a later comparison of logs, so they are not committed (rule R36).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum EpochJoin {
-    /// The replicas do not compare their logs, or nothing waits for the disk.
-    Unneeded,
-    /// The journal write with this sequence number will say so.
-    Flushing(u64),
-    Durable,
 }
 
 /// The leader's response to a subscription request.
@@ -79,7 +67,6 @@ impl Partition {
             epoch,
             epoch_start: self.ends.log,
             in_sync,
-            join: EpochJoin::Unneeded,
             is_resigning: false,
             verified: BTreeMap::new(),
             marked: BTreeMap::new(),
@@ -160,12 +147,12 @@ impl Partition {
         node_status: impl Fn(NodeId) -> Option<NodeStatus>,
     ) -> Option<IsrChange> {
         let threshold = self.threshold();
-        let PartitionRole::Leader(leader) = &mut self.role else { return None };
-        let quorum = self.quorum.as_ref().map(|quorum| (quorum, self.config.isr_min));
-        // The leader's own copy counts only once it has joined its epoch.
-        if quorum.is_some() && matches!(leader.join, EpochJoin::Flushing(_)) {
+        // A quorum's proposal vouches for the leader's own copy too.
+        if self.quorum.is_some() && self.own_end()? < self.leader().ok()?.epoch_start {
             return None;
         }
+        let PartitionRole::Leader(leader) = &mut self.role else { return None };
+        let quorum = self.quorum.as_ref().map(|quorum| (quorum, self.config.isr_min));
         let threshold = EntryThreshold { epoch_start: leader.epoch_start, ..threshold };
         leader.in_sync.log_start = self.log_start;
         let isr = leader.in_sync.propose_under(
@@ -276,35 +263,35 @@ impl Partition {
     /// Advances the high watermark to the smallest log end among the in-sync replicas (rule R11), or among a quorum of
     /// them (rule R45). The high watermark never decreases, and does not move while the ISR is smaller than the
     /// configured minimum, or while it is held (rule R77).
-    pub(super) fn advance_high_watermark(&mut self) {
+    pub(crate) fn advance_high_watermark(&mut self) {
         let PartitionRole::Leader(leader) = &self.role else { return };
         if leader.in_sync.held_for().is_some() || !leader.in_sync.has_quorum(self.config.isr_min) {
             return;
         }
-        let has_joined = |end: &Offset| match leader.join {
-            // A follower that is still joining acknowledges one offset less (rule R36), which may lie within a batch.
-            EpochJoin::Unneeded if self.quorum.is_none() && !self.compares => {
-                end.plus(1) != leader.epoch_start
-            }
-            EpochJoin::Flushing(_) => false,
-            EpochJoin::Unneeded | EpochJoin::Durable => *end >= leader.epoch_start,
-        };
-        let end = match &self.quorum {
-            Some(quorum) => leader.in_sync.quorum_end(quorum, self.config.durability),
-            None => leader.in_sync.common_end(self.config.durability),
-        };
-        if let Some(end) = end.filter(has_joined) {
+        if let Some(end) = self.replicated_end().filter(|&end| end >= leader.epoch_start) {
             self.high_watermark = self.high_watermark.max(end);
         }
     }
 
-    /// Returns how far the followers have confirmed the log in this leader epoch, whatever the high watermark was before.
+    /// Returns how far the replicas have confirmed the log in this leader epoch, whatever the high watermark was before.
     pub(super) fn replicated_end(&self) -> Option<Offset> {
-        let leader = self.leader().ok().filter(|leader| !matches!(leader.join, EpochJoin::Flushing(_)))?;
-        let (in_sync, durability) = (&leader.in_sync, self.config.durability);
-        self.quorum
-            .as_ref()
-            .map_or(in_sync.common_end(durability), |quorum| in_sync.quorum_end(quorum, durability))
+        let (in_sync, durability) = (self.in_sync()?, self.config.durability);
+        let end = match &self.quorum {
+            Some(quorum) => in_sync.quorum_end(quorum, durability),
+            None => in_sync.common_end(durability),
+        };
+        end.min(self.own_end())
+    }
+
+    /// Returns the epoch that this leader has to join, and its start. Where no logs are compared, that needs no mark.
+    pub(crate) fn epoch_to_join(&self) -> Option<(LeaderEpoch, Offset)> {
+        let leader = self.leader().ok()?;
+        Some((leader.epoch, if self.compares { leader.epoch_start } else { Offset::ZERO }))
+    }
+
+    fn own_end(&self) -> Option<Offset> {
+        let (epoch, start) = self.epoch_to_join()?;
+        Some(self.counted_ends(epoch, start)?.of(self.config.durability))
     }
 
     /// Whether this replica leads and its ISR meets `min.insync.replicas`. Replicas whose addition to the ISR is

@@ -13,6 +13,7 @@ pub mod epochs;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod follower;
 pub mod isr;
+pub(crate) mod join;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod leader;
 pub(crate) mod producer_memory;
@@ -42,6 +43,7 @@ use crate::transaction::ledger::Ledger;
 use epochs::EpochCache;
 use follower::Follower;
 use isr::Ends;
+use join::{Join, JoinedEpoch};
 use leader::LeaderRole;
 use producers::{Producers, SequenceCheck};
 use waiters::Waiters;
@@ -82,9 +84,7 @@ pub struct Partition {
     ledger: Option<Box<Ledger>>,
     is_fully_replicated: bool,
     pub(crate) has_other_replicas: bool,
-    /// The newest leader epoch whose start the log has reached, and the log end that it needs for that. The epoch of the
-    /// last record may be newer.
-    joined: Option<(LeaderEpoch, Offset)>,
+    joined: Option<JoinedEpoch>,
     /// Whether the partition has other replicas, and all of them say how complete their logs are.
     pub(crate) compares: bool,
     /// Changed only by `Replicas::change_trust`, which tells the storage.
@@ -327,7 +327,7 @@ impl Partition {
         self.epochs = EpochCache::from_list(&state.epochs);
         self.producers = Producers::from_list(now, &state.producers, &state.superseded);
         self.ledger.clone_from(&state.ledger);
-        self.joined = state.epochs.last().copied();
+        self.joined = state.epochs.last().map(|&(epoch, end)| JoinedEpoch { epoch, end, join: Join::Done });
         self.removal.removed = state.cleaned;
     }
 
@@ -337,8 +337,8 @@ impl Partition {
         state.high_watermark = self.high_watermark;
         state.epochs = self.epochs.to_list();
         // The joined epoch is stored as one that has no records yet.
-        let joined = self.joined.filter(|&(epoch, _)| Some(epoch) > self.epochs.latest());
-        state.epochs.extend(joined.map(|(epoch, _)| (epoch, self.ends.log)));
+        let joined = self.joined.filter(|joined| Some(joined.epoch) > self.epochs.latest());
+        state.epochs.extend(joined.map(|joined| (joined.epoch, self.ends.log)));
         state.producers = self.producers.to_list();
         state.superseded = self.producers.superseded(self.settled());
         state.ledger.clone_from(&self.ledger);
@@ -371,14 +371,15 @@ impl Partition {
     /// Adjusts the replica's state to a log that was truncated to `end`.
     pub fn cut(&mut self, end: Offset) {
         // A later leader has all that an earlier one had committed, so the log still has that, unless it is emptied.
-        let joined = self.joined_epoch().filter(|_| end > self.log_start);
+        let epoch = self.joined_epoch().filter(|_| end > self.log_start);
+        let join = self.joined.map_or(Join::Done, |joined| joined.join);
         self.rewind(end);
-        self.joined = joined.map(|epoch| (epoch, self.ends.log));
+        self.joined = epoch.map(|epoch| JoinedEpoch { epoch, end: self.ends.log, join });
     }
 
     /// Like [`Self::cut`], for records that were lost, and not truncated on a leader's word.
     pub(crate) fn rewind(&mut self, end: Offset) {
-        self.joined = self.joined.filter(|&(_, needed)| needed <= end);
+        self.joined = self.joined.filter(|joined| joined.end <= end);
         self.derived_end = self.derived_end.filter(|&derived| derived < end);
         // An empty log has what is removed from the leader that it is about to copy.
         if self.log_start < self.ends.log {

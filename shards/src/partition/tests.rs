@@ -263,7 +263,7 @@ fn a_follower_that_still_has_deleted_records_does_not_enter_the_isr() {
     }
 }
 
-/// A follower that is still joining acknowledges the offset before the epoch's start, which may lie within a batch.
+/// A follower of 0.1.7 that is still joining acknowledges the offset before the epoch's start, which may lie within a batch.
 #[test]
 fn r36_the_acknowledgement_of_a_joining_follower_commits_nothing() {
     let mut partition = leader(0, EPOCHS, 30, 6);
@@ -293,9 +293,23 @@ fn r36_a_subscription_commits_nothing_without_fsync_either() {
 }
 
 #[test]
+fn r36_a_replica_counts_as_far_as_its_mark_has_got() {
+    let (epoch, start) = (LeaderEpoch(6), Offset(30));
+    let mut partition = leader(0, EPOCHS, 30, 6);
+    let ends = |flushed| Some(Ends { log: start, flushed: Offset(flushed) });
+    assert_eq!(partition.counted_ends(epoch, start), None);
+    partition.join(epoch, Join::Writing(7));
+    partition.on_journal_flushed(6);
+    assert_eq!(partition.counted_ends(epoch, start), ends(0));
+    partition.on_journal_flushed(7);
+    assert_eq!(partition.counted_ends(epoch, start), ends(30));
+    assert_eq!(partition.counted_ends(LeaderEpoch(7), start), None);
+}
+
+#[test]
 fn r36_a_follower_below_the_epoch_start_commits_nothing_without_fsync_either() {
     let mut partition = leader(0, EPOCHS, 30, 6);
-    (partition.config.durability, partition.compares) = (Durability::Replicated, true);
+    partition.config.durability = Durability::Replicated;
     assert_eq!(ask(&mut partition, 6, 20, None), ACCEPTED);
     for (log, committed) in [(20, 0), (30, 30)] {
         let ends = Ends { log: Offset(log), flushed: Offset::ZERO };

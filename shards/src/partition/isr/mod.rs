@@ -141,8 +141,8 @@ struct ReplicaProgress {
     /// Acknowledgements from older leader epochs do not count, because those records may still be truncated. Nor do
     /// those from older broker epochs, because a restart may lose records.
     ends: Ends,
-    /// Whether `ends` comes from a subscription that no acknowledgement has followed yet.
-    awaits_ack: bool,
+    /// The log end in its last acknowledgement. `ends.log` may come from its subscription, before it has joined (rule R36).
+    acked_log: Offset,
     log_start: Offset,
     registration: Option<RegistrationEpoch>,
     /// When the replica was last caught up to the leader's log end; `None` if never in this leader epoch.
@@ -163,10 +163,9 @@ impl ReplicaProgress {
         self.in_sync || self.proposed
     }
 
-    /// Returns the end that counts for a commit. A subscription does not count, because the follower has not joined the
-    /// leader epoch when it subscribes (rule R36).
+    /// Returns the end that counts for a commit.
     fn acked_end(&self, durability: Durability) -> Offset {
-        if self.awaits_ack { Offset::ZERO } else { self.ends.of(durability) }
+        Ends { log: self.acked_log, ..self.ends }.of(durability)
     }
 
     /// Whether this follower is at the leader's log end, or was there within the last `lag_max` (rule R5). Do not call
@@ -206,7 +205,7 @@ impl InSync {
                 in_sync,
                 proposed: in_sync,
                 ends: Ends::default(),
-                awaits_ack: false,
+                acked_log: Offset::ZERO,
                 log_start: Offset::ZERO,
                 registration: None,
                 caught_up: in_sync.then_some(now),
@@ -293,6 +292,7 @@ impl InSync {
         assert!(ends.flushed <= ends.log, "a replica cannot have flushed what it does not have");
         let this = self.this;
         let Some(own) = self.get_mut(this) else { return };
+        own.acked_log = ends.log;
         let before = std::mem::replace(&mut own.ends, ends).log;
         if before < ends.log && self.replicas.len() > 1 {
             for replica in self.replicas.iter_mut().filter(|r| r.node != this && r.ends.log == before) {
@@ -312,7 +312,7 @@ impl InSync {
             replica.log_start = Offset::ZERO;
             replica.registration = Some(registration);
             replica.advanced = None;
-            replica.awaits_ack = true;
+            replica.acked_log = Offset::ZERO;
         }
     }
 
@@ -331,7 +331,7 @@ impl InSync {
         let Some(replica) = self.get_mut(node).filter(|r| r.registration == Some(registration)) else {
             return;
         };
-        replica.awaits_ack = false;
+        replica.acked_log = replica.acked_log.max(ends.log);
         if ends.log > replica.ends.log {
             (replica.ends.log, replica.advanced) = (ends.log, Some(now));
         }
@@ -354,6 +354,7 @@ impl InSync {
             && replica.registration.is_some_and(|known| known < registration)
         {
             replica.ends = Ends::default();
+            replica.acked_log = Offset::ZERO;
             replica.log_start = Offset::ZERO;
             replica.registration = None;
             replica.heard = None;

@@ -8,6 +8,7 @@ use crate::log::storage::ReadFault;
 use crate::log::{Mark, Slot};
 use crate::mail::PartitionError;
 use crate::partition::Partition;
+use crate::partition::join::Join;
 use crate::partition::trust::{ReplicaTrust, TrustTransition};
 use crate::stream::ReplicaLogInfo;
 
@@ -90,7 +91,7 @@ impl ReplicaCore {
     pub fn replay_mark(&mut self, slot: Slot, mark: Mark) {
         match (mark, self.recovering(slot)) {
             (Mark::Committed(offset), Some(partition)) => partition.replay_committed(offset),
-            (Mark::Joined(epoch), Some(partition)) => partition.join(epoch),
+            (Mark::Joined(epoch), Some(partition)) => partition.join(epoch, Join::Done),
             (_, None) => {}
         }
     }

@@ -1,6 +1,6 @@
 //! A new leader's log has to continue the partition's history in the bucket (rule R55), or at a mirror's source (rule R73).
 
-use super::JOIN_RETRY;
+use super::JOURNAL_RETRY;
 use super::core::ReplicationCore;
 use super::log_lines::LogLineKind;
 use super::relinquish::{cut, ensure_marked_suspect, reset_log};
@@ -22,7 +22,7 @@ impl HistoryWaits {
     pub fn begin(&mut self, core: &mut ReplicationCore, slot: Slot, assignment: Assignment) {
         let before = self.assignments.insert(slot, assignment);
         assert!(before.is_none(), "each change of role ends the wait");
-        core.timers.set(ReplicationTimer::Continue(slot), core.now + JOIN_RETRY);
+        core.timers.set(ReplicationTimer::Continue(slot), core.now + JOURNAL_RETRY);
     }
 
     pub fn end(&mut self, slot: Slot) -> Option<Assignment> {

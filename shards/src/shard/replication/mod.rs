@@ -26,6 +26,7 @@ mod held_subscription;
 mod history;
 mod in_sync;
 mod inbound;
+mod joining;
 mod leading;
 mod log_lines;
 mod peers;
@@ -50,5 +51,5 @@ pub(super) use dispatch::{ReplicationRole, ShardReplication};
 /// - No follower outside the ISR has been served on this connection for a while. This prevents starvation.
 const CATCH_UP_SHARE: u32 = 8;
 
-/// The delay before a replica tries again to note its joined epoch on a full disk.
-const JOIN_RETRY: Duration = Duration::from_millis(200);
+/// The delay before a replica tries again what its full journal has refused.
+const JOURNAL_RETRY: Duration = Duration::from_millis(200);

@@ -1,16 +1,15 @@
 //! Applies partition assignments, and updates pending requests and subscriptions when a replica's role changes.
 
-use super::super::JOIN_RETRY;
 use super::super::candidacy::{Decision, Victory};
 use super::super::epoch_boundaries::request_epochs_if_unconfirmed;
 use super::super::follower_health::FollowerHealth;
 use super::super::history::continue_history;
 use super::super::in_sync::arm_lag_check;
+use super::super::joining::join_epoch;
 use super::super::repair::on_unrepairable;
-use super::super::timer::ReplicationTimer;
 use super::ShardReplication;
 
-use crate::ids::{Offset, PartitionId};
+use crate::ids::PartitionId;
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::{Assignment, Durability};
@@ -143,7 +142,6 @@ impl ShardReplication {
                 replicas.storage.confirm_epochs(slot);
                 replicas.refuse_waiters(slot);
                 self.leading.end_subscriptions(&mut self.core, slot, Refusal::FencedEpoch);
-                self.join_as_leader(replicas, slot);
                 self.begin_to_lead(replicas, slot);
             }
             // The durability setting may have changed, and with it the end of the log that counts as acknowledged.
@@ -166,6 +164,9 @@ impl ShardReplication {
     /// Completes the pending requests that are now satisfied, and proposes an ISR change if necessary. Call this when
     /// committed metadata makes this replica the leader, or confirms it as the leader.
     pub(super) fn begin_to_lead(&mut self, replicas: &mut Replicas, slot: Slot) {
+        let epoch = replicas.partitions[slot].epoch_to_join().expect("it leads");
+        join_epoch(&mut self.core, replicas, slot, epoch);
+        replicas.partitions[slot].advance_high_watermark();
         replicas.answer_committed(slot);
         if replicas.partitions[slot].in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
             arm_lag_check(&mut self.core);
@@ -202,35 +203,9 @@ impl ShardReplication {
         replicas.remove(slot);
     }
 
-    /// Records on disk that a new leader has joined its epoch (rule R36).
-    fn join_as_leader(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
-        let partition = &mut replicas.partitions[slot];
-        let is_needed = partition.compares && partition.log_end() > Offset::ZERO;
-        let Some(epoch) = partition.leads().filter(|_| is_needed) else { return };
-        if partition.durability() == Durability::Replicated {
-            return partition.join(epoch);
-        }
-        self.mark_joined(replicas, slot);
-    }
-
-    fn mark_joined(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
-        let partition = &mut replicas.partitions[slot];
-        let epoch = partition.leads().expect("the caller saw it lead");
-        if let Some(marker) = replicas.storage.mark_joined(self.core.now, slot, epoch) {
-            partition.join_as_leader(marker.0);
-            self.core.after_flush.insert((marker, slot));
-        } else {
-            // Even what the whole ISR has could lose a comparison to a replica outside it that joined a later epoch.
-            partition.join_as_leader(u64::MAX);
-            self.core.timers.set(ReplicationTimer::Join(slot), self.core.now + JOIN_RETRY);
-        }
-    }
-
-    pub(super) fn retry_join(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
+    pub(super) fn retry_join(&mut self, replicas: &mut Replicas, slot: Slot) {
         match replicas.partitions.get(slot) {
-            // Only the mark ends the wait, even if the settings have changed meanwhile.
-            Some(partition) if partition.is_join_refused() => self.mark_joined(replicas, slot),
-            Some(partition) if partition.is_leader() => {}
+            Some(partition) if partition.is_leader() => self.begin_to_lead(replicas, slot),
             _ => self.following.schedule_ack(slot),
         }
     }
@@ -240,13 +215,13 @@ impl ShardReplication {
             && marker <= upto
         {
             self.core.after_flush.pop_first();
-            match replicas.partitions.get_mut(slot) {
-                Some(partition) if partition.is_leader() => {
-                    partition.on_join_flushed(upto.0);
-                    replicas.answer_committed(slot);
-                    self.maybe_expand_isr(replicas, slot);
-                }
-                _ => self.following.schedule_ack(slot),
+            let Some(partition) = replicas.partitions.get_mut(slot) else { continue };
+            partition.on_journal_flushed(upto.0);
+            if partition.is_leader() {
+                replicas.answer_committed(slot);
+                self.maybe_expand_isr(replicas, slot);
+            } else {
+                self.following.schedule_ack(slot);
             }
         }
     }

@@ -1,14 +1,11 @@
 //! What a follower tells its leader about its log, and what it does with the leader's offsets.
 
-use super::super::JOIN_RETRY;
 use super::super::core::ReplicationCore;
+use super::super::joining::join_epoch;
 use super::super::repair::Repairs;
-use super::super::timer::ReplicationTimer;
 use super::Following;
-use crate::ids::{ConnId, Offset};
+use crate::ids::ConnId;
 use crate::log::Slot;
-use crate::mail::Durability;
-use crate::marks::{self, RareBranch};
 use crate::partition::trust::TrustTransition;
 use crate::shard::replicas::ReplicaCore;
 use crate::stream::{Ack, Handle, LeaderOffsets, RepairMessage};
@@ -101,62 +98,26 @@ impl Following {
         slot: Slot,
         handle: Handle,
     ) -> Option<Ack> {
-        let (partition, followed) = (replicas.partitions.get_mut(slot)?, self.followed.get_mut(&slot)?);
-        let (ends, log_start) = (partition.ends(), replicas.storage.flushed_start(slot));
-        let mut flushed_end = ends.flushed;
+        let (partition, followed) = (replicas.partitions.get(slot)?, self.followed.get(&slot)?);
+        // A leader of a release that compares no logs names no start.
+        let (epoch, start) = (partition.follower()?.epoch, followed.epoch_start.unwrap_or_default());
+        if followed.epoch_start.is_some() {
+            join_epoch(core, replicas, slot, (epoch, start));
+        }
+        let partition = &replicas.partitions[slot];
+        let (mut ends, log_start) =
+            (partition.counted_ends(epoch, start)?, replicas.storage.flushed_start(slot));
         if log_start < partition.log_start() {
             core.after_flush.insert((replicas.storage.last_marker(), slot));
             // An emptied log has only its new start to show for its end.
-            if flushed_end == partition.log_start() {
-                flushed_end = log_start;
-            }
-        }
-        let (epoch, has_quorum) = (partition.follower()?.epoch, partition.quorum.is_some());
-        // A log that was emptied has forgotten an earlier mark.
-        let has_joined = partition.joined_epoch() >= Some(epoch);
-        if !has_joined {
-            followed.join = None;
-        }
-        // Without `fsync` nothing waits for the disk, and the leader may learn of that setting first (rule R36).
-        if (!has_joined || partition.durability() == Durability::Replicated)
-            && followed.epoch_start.is_some_and(|start| start <= ends.log)
-        {
-            partition.join(epoch);
-        }
-        // A log that was emptied has no record to show for the epoch.
-        let is_bare = has_quorum
-            && flushed_end == ends.log
-            && followed.epoch_start.is_some_and(|start| start <= flushed_end)
-            && partition.position().1.is_none();
-        // Behind the start of the epoch, a record shows that the log has joined it (rule R36).
-        if (followed.epoch_start == Some(flushed_end) || is_bare)
-            && flushed_end > Offset::ZERO
-            && partition.durability() == Durability::Fsync
-        {
-            if followed.join.is_none() {
-                marks::reach(RareBranch::EpochJoined);
-                partition.join(epoch);
-                followed.join = replicas.storage.mark_joined(core.now, slot, epoch);
-            }
-            match followed.join {
-                Some(marker) if replicas.storage.is_flushed(marker) => {}
-                join => {
-                    core.after_flush.extend(join.map(|marker| (marker, slot)));
-                    if join.is_none() {
-                        core.timers.set(ReplicationTimer::Join(slot), core.now + JOIN_RETRY);
-                    }
-                    flushed_end = Offset(followed.epoch_start?.0.saturating_sub(1));
-                }
+            if ends.flushed == partition.log_start() {
+                ends.flushed = log_start;
             }
         }
         // The leader has forgotten this follower's earlier acknowledgements, and committed nothing beyond this with them.
-        let reached = if partition.durability() == Durability::Fsync { flushed_end } else { ends.log };
-        if partition.trust.is_suspect()
-            && followed.is_accepted
-            && reached >= followed.committed.max(followed.epoch_start.unwrap_or_default())
-        {
+        if partition.trust.is_suspect() && ends.of(partition.durability()) >= followed.committed.max(start) {
             replicas.change_trust(slot, TrustTransition::CaughtUp);
         }
-        Some(Ack { handle, log_start, log_end: ends.log, flushed_end })
+        Some(Ack { handle, log_start, log_end: ends.log, flushed_end: ends.flushed })
     }
 }

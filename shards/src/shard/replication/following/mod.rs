@@ -67,8 +67,6 @@ struct LeaderSubscription {
     epoch_start: Option<Offset>,
     /// The leader's high watermark when it accepted the subscription.
     committed: Offset,
-    /// The journal position of the mark that the log has reached `epoch_start`.
-    join: Option<Marker>,
 }
 
 /// Batches from a leader that have yet to be appended.
@@ -133,7 +131,6 @@ impl Following {
             owes_ack: false,
             epoch_start: None,
             committed: Offset::ZERO,
-            join: None,
         };
         self.followed.insert(slot, followed);
         self.links.add(link, slot, None);
