@@ -36,8 +36,7 @@ impl Partition {
             log_start: self.log_start,
             log_end: self.ends.log,
             high_watermark: self.high_watermark,
-            is_proven: self.trust.is_proven(),
-            is_suspect: self.trust.is_suspect(),
+            trust: self.trust,
             is_beyond_repair: self.repairability.is_beyond_repair,
             lacks_producer_state: self.derived_end.is_some(),
             ..ReplicaLogInfo::default()

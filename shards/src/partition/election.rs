@@ -1,11 +1,12 @@
 //! Decides whether an elected replica that is unproven may lead, from what the other replicas say of their logs (rules
-//! R33 to R35). This module is pure.
+//! R33 to R35, R49 and R63). This module is pure.
 //!
 //! The controller elects by the ISR and the ELR, which say who had all committed records. They cannot say who still has
 //! them, and neither can a replica itself: a journal that lost its end looks like one whose last write was torn. One
 //! damaged node is outvoted as soon as two of them have answered.
 
-use crate::ids::{NodeId, Offset};
+use super::trust::Privilege;
+use crate::ids::{LeaderEpoch, NodeId, Offset};
 use crate::stream::ReplicaLogInfo;
 
 /// One replica of the partition, as the elected one sees it.
@@ -17,21 +18,33 @@ pub(crate) struct ElectionReplica {
     /// Whether its node is neither fenced nor stopping.
     pub is_running: bool,
     pub may_lead: bool,
+    /// Whether the elected replica can copy the end of its log (rule R50).
+    pub may_supply: bool,
     /// What it has said in this leader epoch. It takes no records of earlier leaders any more.
     pub log_info: Option<ReplicaLogInfo>,
 }
 
 impl ElectionReplica {
-    /// Leaves out what its log says is deleted or committed only up to a mirror's `floor`. A log that ends before the
-    /// floor lacks nothing there, since it is restarted at the floor before it leads (rule R73).
-    pub fn above_floor(self, floor: Offset) -> Self {
+    /// Returns the replica as it would lead a mirror's copy. A log that ends before the `floor` is restarted there, so it
+    /// lacks nothing that others have deleted or committed up to the floor (rule R73).
+    pub fn at_floor(self, floor: Offset) -> Self {
         let above = |offset: Offset| if offset > floor { offset } else { Offset::ZERO };
         let log_info = self.log_info.map(|log| ReplicaLogInfo {
             log_start: above(log.log_start),
             high_watermark: above(log.high_watermark),
+            log_end: log.log_end.max(floor),
+            last_epoch: log.last_epoch.filter(|_| log.log_end >= floor),
             ..log
         });
         Self { log_info, ..self }
+    }
+
+    /// Returns the replica with a rebuilt log's guess taken for the truth.
+    pub fn believed(self) -> Self {
+        Self {
+            log_info: self.log_info.map(|log| ReplicaLogInfo { trust: log.trust.believed(), ..log }),
+            ..self
+        }
     }
 }
 
@@ -64,128 +77,81 @@ pub(crate) fn lacks_committed(log: &ReplicaLogInfo, other: &ReplicaLogInfo) -> b
 
 /// Whether a leader's records from `hole` on cannot have been committed, if that takes two replicas (rule R43).
 pub(crate) fn is_uncommitted(own: &ReplicaLogInfo, hole: Offset, others: &[ReplicaLogInfo]) -> bool {
-    let may_have_lost_it =
-        |log: &ReplicaLogInfo| log.is_suspect && log.relinquished_end.is_none_or(|end| end > hole);
+    let may_have_lost_it = |log: &ReplicaLogInfo| {
+        !log.trust.may(Privilege::Vouch) && log.relinquished_end.is_none_or(|end| end > hole)
+    };
     let lacks_it = |log: &ReplicaLogInfo| log.log_end <= hole && !may_have_lost_it(log);
     own.high_watermark <= hole && !others.is_empty() && others.iter().all(lacks_it)
 }
 
 /// Chooses the replica with the best log. `voters` begins with the elected replica.
-pub(crate) fn decide(voters: &[ElectionReplica], candidate_wait: CandidateWait) -> ElectionVerdict {
-    let accepts_loss = candidate_wait == CandidateWait::Ended;
-    if !accepts_loss && !has_enough_answers(voters, candidate_wait) {
-        return wait_if_possible(voters);
+///
+/// Only among `needed` holders is one sure to have each committed record. That is one if the whole ISR commits.
+pub(crate) fn decide(voters: &[ElectionReplica], needed: usize, wait: CandidateWait) -> ElectionVerdict {
+    let accepts_loss = wait == CandidateWait::Ended;
+    let believes_guesses = accepts_loss || !may_have_sound_holder(voters);
+    let voters = &Vec::from_iter(voters.iter().map(|&it| if believes_guesses { it.believed() } else { it }));
+    if !accepts_loss && !has_enough_answers(voters, needed, wait) {
+        return if all_answered(voters) { ElectionVerdict::Stuck } else { ElectionVerdict::Wait };
     }
 
-    // A whole eligible log has all that is committed, so the hole of a longer one may lie in records that are not.
-    let has_whole = eligible_answers(voters).any(|(voter, log)| voter.may_lead && is_whole(voters, &log));
-    let contenders =
-        answers(voters).filter(|(voter, log)| voter.may_lead && !(log.is_beyond_repair && has_whole));
-
-    // Reversed, so that the first of equal logs wins.
-    let best = contenders.rev().max_by_key(|(_, log)| {
-        let has_committed = !lacks_any_committed(voters, log);
-        (has_committed, log.joined, log.log_end, !log.lacks_producer_state)
-    });
-    let Some((best, log)) = best else {
-        return ElectionVerdict::Stuck;
+    // Whole holders have all that is committed, so the hole of a longer log may lie in records that are not.
+    let usable_logs = count_holders(voters, |log| log.trust.may(Privilege::Vouch) && !log.is_beyond_repair);
+    let has_whole = (usable_logs >= needed || accepts_loss)
+        && eligible_answers(voters).any(|(voter, log)| voter.may_lead && is_whole(voters, &log));
+    // Other replicas can only add records that are not committed, unless a disk has lost some.
+    let needs_others = count_holders(voters, |log| log.trust.may(Privilege::Prove)) < needed
+        || eligible_answers(voters).any(|(_, log)| log.lacks_producer_state)
+        || eligible_answers(voters).all(|(_, log)| lacks_any_committed(voters, &log))
+        || accepts_loss;
+    let is_within_reach = |voter: &ElectionReplica| voter.may_lead || (voter.may_supply && !accepts_loss);
+    let is_contender = |voter: &ElectionReplica, log: &ReplicaLogInfo| {
+        log.trust.may(Privilege::Contend)
+            && is_within_reach(voter)
+            && (voter.is_eligible || needs_others)
+            && !(log.is_beyond_repair && has_whole)
     };
 
+    // Reversed, so that the first of equal logs wins.
+    let contenders = answers(voters).filter(|(voter, log)| is_contender(voter, log));
+    let best = contenders.rev().max_by_key(|(voter, log)| {
+        let has_committed = !lacks_any_committed(voters, log);
+        (has_committed, rank(log), !log.lacks_producer_state, voter.may_lead && voter.is_running)
+    });
+    let Some((best, best_log)) = best else { return ElectionVerdict::Stuck };
     let is_outranked =
-        answers(voters).any(|(_, other)| (other.joined, other.log_end) > (log.joined, log.log_end));
-    let may_lose_records = lacks_any_committed(voters, &log) || (log.is_suspect && is_outranked);
+        answers(voters).any(|(voter, log)| !is_within_reach(voter) && rank(&log) > rank(&best_log));
+    let may_lose_records =
+        lacks_any_committed(voters, &best_log) || (best_log.trust.is_suspect() && is_outranked);
     if may_lose_records && !accepts_loss {
         return ElectionVerdict::Stuck;
     }
-    if !best.is_running {
-        return ElectionVerdict::Wait;
-    }
-    ElectionVerdict::Best(best.node)
+
+    let (elected, own_log) = answers(voters).next().expect("the elected replica knows its log");
+    // A log that has yet to be read again waits for that only if the better one cannot take over.
+    let is_as_ready = own_log.lacks_producer_state == best_log.lacks_producer_state
+        || (own_log.lacks_producer_state && !best.may_lead);
+    let is_enough = is_contender(elected, &own_log) && is_as_ready && has_all_records_of(&own_log, &best_log);
+    ElectionVerdict::Best(if is_enough { elected.node } else { best.node })
 }
 
-fn has_enough_answers(voters: &[ElectionReplica], candidate_wait: CandidateWait) -> bool {
-    if count_eligible_logs(voters, |log| log.is_proven) > 0 || all_answered_and_one_is_undamaged(voters) {
-        return true;
-    }
-    if count_eligible_logs(voters, |log| !log.is_suspect) == 0 {
-        return false;
-    }
-
-    let has_two = has_spare_answer(voters, 1);
-    has_two || candidate_wait == CandidateWait::Overdue
+/// Whether a holder is sound, or has not answered. A rebuilt log has no say then (rule R63).
+fn may_have_sound_holder(voters: &[ElectionReplica]) -> bool {
+    let is_sound =
+        |log: ReplicaLogInfo| log.trust.may(Privilege::Vouch) && !lacks_any_committed(voters, &log);
+    voters.iter().any(|voter| voter.is_eligible && voter.log_info.is_none_or(is_sound))
 }
 
-/// Like [`decide`], for a partition that commits by quorum: only among `needed` eligible replicas is one sure to have a
-/// committed record (rule R49). So no log but the best will do, even if that is on a node that cannot lead.
-pub(crate) fn decide_by_quorum(
-    voters: &[ElectionReplica],
-    needed: usize,
-    candidate_wait: CandidateWait,
-) -> ElectionVerdict {
-    if candidate_wait == CandidateWait::Ended {
-        return decide(voters, candidate_wait);
-    }
-
-    let has_proven_quorum = count_eligible_logs(voters, |log| log.is_proven) >= needed;
-    let has_undamaged_quorum = count_eligible_logs(voters, |log| !log.is_suspect) >= needed;
-    let may_stop_waiting = has_spare_answer(voters, needed) || candidate_wait == CandidateWait::Overdue;
-    let is_enough = has_proven_quorum
-        || (has_undamaged_quorum && may_stop_waiting)
-        || all_answered_and_one_is_undamaged(voters);
-    if !is_enough {
-        return wait_if_possible(voters);
-    }
-
-    let usable_logs = count_eligible_logs(voters, |log| !log.is_suspect && !log.is_beyond_repair);
-    let has_whole = usable_logs >= needed && eligible_answers(voters).any(|(_, log)| is_whole(voters, &log));
-
-    // Other replicas can only add records that are not committed, unless a disk has lost some.
-    let needs_others =
-        !has_proven_quorum || eligible_answers(voters).any(|(_, log)| log.lacks_producer_state);
-    let is_contender = |voter: &ElectionReplica, log: &ReplicaLogInfo| {
-        (voter.is_eligible || needs_others) && !(log.is_beyond_repair && has_whole)
-    };
-    let contenders = answers(voters).filter(|(voter, log)| is_contender(voter, log));
-
-    let best = contenders.rev().max_by_key(|(voter, log)| {
-        let has_committed = !lacks_any_committed(voters, log);
-        let position = (log.joined, log.log_end);
-        let can_lead_now = voter.may_lead && voter.is_running;
-        (has_committed, position, !log.lacks_producer_state, can_lead_now)
-    });
-    let Some((best, best_log)) = best else {
-        return ElectionVerdict::Stuck;
-    };
-    if lacks_any_committed(voters, &best_log) {
-        return ElectionVerdict::Stuck;
-    }
-
-    if let Some((elected, own_log)) = answers(voters).next()
-        && is_contender(elected, &own_log)
-        && has_all_records_of(&own_log, &best_log)
-    {
-        return ElectionVerdict::Best(elected.node);
-    }
-    ElectionVerdict::Best(best.node)
+fn has_enough_answers(voters: &[ElectionReplica], needed: usize, wait: CandidateWait) -> bool {
+    let may_stop_waiting = has_spare_answer(voters, needed) || wait == CandidateWait::Overdue;
+    count_holders(voters, |log| log.trust.may(Privilege::Prove)) >= needed
+        || (count_holders(voters, |log| log.trust.may(Privilege::Vouch)) >= needed && may_stop_waiting)
+        || (all_answered(voters) && answers(voters).any(|(_, log)| log.trust.may(Privilege::Vouch)))
 }
 
-/// Like [`decide_by_quorum`], with a mirror's `floor`. An elected log that is empty at the floor already is what a best
-/// log that ends before it would become (rule R73). It can copy nothing from that log, whose node may be unable to lead.
-pub(crate) fn decide_by_quorum_at_floor(
-    voters: &[ElectionReplica],
-    needed: usize,
-    candidate_wait: CandidateWait,
-    floor: Offset,
-) -> ElectionVerdict {
-    let above: Vec<ElectionReplica> = voters.iter().map(|voter| voter.above_floor(floor)).collect();
-    let is_restarted = voters[0].log_info.is_some_and(|own| own.log_start == floor && own.log_end == floor);
-    let ends_before = |node| answers(voters).any(|(voter, log)| voter.node == node && log.log_end < floor);
-    match decide_by_quorum(&above, needed, candidate_wait) {
-        ElectionVerdict::Best(node) if is_restarted && ends_before(node) => {
-            ElectionVerdict::Best(voters[0].node)
-        }
-        verdict => verdict,
-    }
+/// Orders logs by rule R35.
+pub(crate) fn rank(log: &ReplicaLogInfo) -> (Option<LeaderEpoch>, Offset) {
+    (log.joined, log.log_end)
 }
 
 /// Returns the replicas that have answered, each with its log.
@@ -199,16 +165,12 @@ fn eligible_answers(voters: &[ElectionReplica]) -> impl Iterator<Item = (&Electi
     answers(voters).filter(|(voter, _)| voter.is_eligible)
 }
 
-fn count_eligible_logs(voters: &[ElectionReplica], predicate: fn(&ReplicaLogInfo) -> bool) -> usize {
+fn count_holders(voters: &[ElectionReplica], predicate: fn(&ReplicaLogInfo) -> bool) -> usize {
     eligible_answers(voters).filter(|(_, log)| predicate(log)).count()
 }
 
 fn all_answered(voters: &[ElectionReplica]) -> bool {
     voters.iter().all(|voter| voter.log_info.is_some())
-}
-
-fn all_answered_and_one_is_undamaged(voters: &[ElectionReplica]) -> bool {
-    all_answered(voters) && answers(voters).any(|(_, log)| !log.is_suspect)
 }
 
 /// Whether there are more than `needed` answers. One more outvotes a replica that has lost records without knowing it.
@@ -223,24 +185,19 @@ fn has_spare_answer(voters: &[ElectionReplica], needed: usize) -> bool {
     all_running_answered && answers(voters).count() > needed
 }
 
-/// Returns the verdict for answers that do not suffice.
-fn wait_if_possible(voters: &[ElectionReplica]) -> ElectionVerdict {
-    if all_answered(voters) { ElectionVerdict::Stuck } else { ElectionVerdict::Wait }
-}
-
 /// Whether `log` is known to lack records that any replica has seen committed.
 fn lacks_any_committed(voters: &[ElectionReplica], log: &ReplicaLogInfo) -> bool {
     answers(voters).any(|(_, other)| lacks_committed(log, &other))
 }
 
 fn is_whole(voters: &[ElectionReplica], log: &ReplicaLogInfo) -> bool {
-    let is_damaged = log.is_suspect || log.lacks_producer_state || log.is_beyond_repair;
+    let is_damaged = !log.trust.may(Privilege::Vouch) || log.lacks_producer_state || log.is_beyond_repair;
     !is_damaged && !lacks_any_committed(voters, log)
 }
 
 /// A log that ends in the same epoch as `other`, and no earlier, has all its records.
 fn has_all_records_of(log: &ReplicaLogInfo, other: &ReplicaLogInfo) -> bool {
-    if log.last_epoch != other.last_epoch || log.lacks_producer_state != other.lacks_producer_state {
+    if log.last_epoch != other.last_epoch {
         return false;
     }
     log.log_end == other.log_end || (log.log_end > other.log_end && log.last_epoch.is_some())
@@ -249,7 +206,7 @@ fn has_all_records_of(log: &ReplicaLogInfo, other: &ReplicaLogInfo) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::LeaderEpoch;
+    use crate::partition::trust::{Doubt, ReplicaTrust};
 
     fn log(joined: u32, log_end: u64) -> ReplicaLogInfo {
         let epoch = Some(LeaderEpoch(joined));
@@ -262,7 +219,11 @@ mod tests {
     }
 
     fn suspect(log: ReplicaLogInfo) -> Option<ReplicaLogInfo> {
-        Some(ReplicaLogInfo { is_suspect: true, ..log })
+        Some(ReplicaLogInfo { trust: ReplicaTrust::Unproven(Doubt::Damaged), ..log })
+    }
+
+    fn rebuilt(log: ReplicaLogInfo) -> Option<ReplicaLogInfo> {
+        Some(ReplicaLogInfo { trust: ReplicaTrust::Rebuilt(Doubt::Restarted), ..log })
     }
 
     /// Nodes 1 and 2 are eligible, and node 1 is elected.
@@ -272,13 +233,14 @@ mod tests {
             is_eligible: node < 3,
             is_running: log_info.is_some(),
             may_lead: true,
+            may_supply: false,
             log_info,
         };
         (1..).zip(logs).map(voter).collect()
     }
 
     fn verdict(logs: [Option<ReplicaLogInfo>; 3], candidate_wait: CandidateWait) -> ElectionVerdict {
-        decide(&voters(logs), candidate_wait)
+        decide(&voters(logs), 1, candidate_wait)
     }
 
     fn best(node: u32) -> ElectionVerdict {
@@ -307,15 +269,37 @@ mod tests {
         let restarted =
             ReplicaLogInfo { log_start: floor, high_watermark: floor, last_epoch: None, ..log(1, 15) };
         let mut all = voters([suspect(restarted), Some(log(2, 10)), Some(log(2, 10))]);
-        (all[1].may_lead, all[2].may_lead) = (false, false);
-        assert_eq!(decide_by_quorum_at_floor(&all, 2, CandidateWait::Overdue, floor), best(1));
+        all[1..].iter_mut().for_each(|voter| (voter.may_lead, voter.may_supply) = (false, true));
+        let at_floor = |all: &[ElectionReplica]| {
+            decide(&Vec::from_iter(all.iter().map(|voter| voter.at_floor(floor))), 2, CandidateWait::Overdue)
+        };
+        assert_eq!(at_floor(&all), best(1));
         all[1].log_info = Some(log(3, 20));
-        assert_eq!(decide_by_quorum_at_floor(&all, 2, CandidateWait::Overdue, floor), best(2));
+        assert_eq!(at_floor(&all), best(2));
+    }
+
+    #[test]
+    fn a_rebuilt_log_loses_to_a_sound_holder_and_waits_for_one_that_is_away() {
+        let (long, short) = (rebuilt(log(3, 9)), Some(log(1, 5)));
+        assert_eq!(verdict([long, short, None], CandidateWait::Waiting), best(2));
+        assert_eq!(verdict([short, long, None], CandidateWait::Waiting), best(1));
+        assert_eq!(verdict([long, None, short], CandidateWait::Overdue), ElectionVerdict::Wait);
+        assert_eq!(verdict([long, None, short], CandidateWait::Ended), best(1));
+    }
+
+    #[test]
+    fn without_a_sound_holder_a_rebuilt_log_contends() {
+        let long = log(3, 9);
+        assert_eq!(verdict([rebuilt(log(1, 5)), rebuilt(long), None], CandidateWait::Waiting), best(2));
+        assert_eq!(verdict([rebuilt(long), suspect(log(1, 5)), None], CandidateWait::Waiting), best(1));
+        // Its watermark is no guess, and shows that the other holder has lost records.
+        let committed = rebuilt(ReplicaLogInfo { high_watermark: Offset(9), ..long });
+        assert_eq!(verdict([Some(log(1, 5)), committed, None], CandidateWait::Waiting), best(2));
     }
 
     #[test]
     fn a_proven_eligible_replica_ends_the_wait() {
-        let proven = Some(ReplicaLogInfo { is_proven: true, ..log(1, 9) });
+        let proven = Some(ReplicaLogInfo { trust: ReplicaTrust::Proven, ..log(1, 9) });
         assert_eq!(verdict([proven, None, None], CandidateWait::Waiting), best(1));
         assert_eq!(verdict([Some(log(1, 9)), None, proven], CandidateWait::Waiting), ElectionVerdict::Wait);
     }
@@ -341,9 +325,9 @@ mod tests {
     fn without_an_elr_all_running_replicas_are_heard() {
         let mut all = voters([Some(log(1, 5)), Some(log(1, 7)), None]);
         (all[1].is_eligible, all[2].is_running) = (false, true);
-        assert_eq!(decide(&all, CandidateWait::Waiting), ElectionVerdict::Wait);
+        assert_eq!(decide(&all, 1, CandidateWait::Waiting), ElectionVerdict::Wait);
         all[2].is_running = false;
-        assert_eq!(decide(&all, CandidateWait::Waiting), best(2));
+        assert_eq!(decide(&all, 1, CandidateWait::Waiting), best(2));
     }
 
     #[test]
@@ -361,9 +345,10 @@ mod tests {
         assert!(!is_uncommitted(&own(5), Offset(5), &[log(2, 6), log(1, 3)]));
         assert!(!is_uncommitted(&own(6), Offset(5), &[log(2, 5), log(2, 5)]));
         assert!(!is_uncommitted(&own(5), Offset(5), &[suspect(log(2, 5)).unwrap()]));
+        assert!(!is_uncommitted(&own(5), Offset(5), &[rebuilt(log(2, 5)).unwrap()]));
         assert!(!is_uncommitted(&own(5), Offset(5), &[]));
         let gave_up =
-            |end| ReplicaLogInfo { is_suspect: true, relinquished_end: Some(Offset(end)), ..log(2, 5) };
+            |end| ReplicaLogInfo { relinquished_end: Some(Offset(end)), ..suspect(log(2, 5)).unwrap() };
         assert!(is_uncommitted(&own(5), Offset(5), &[gave_up(5)]));
         assert!(!is_uncommitted(&own(5), Offset(5), &[gave_up(6)]));
     }
@@ -372,8 +357,8 @@ mod tests {
     fn a_better_log_that_cannot_lead_blocks_only_a_known_loss() {
         let mut all = voters([Some(log(1, 5)), Some(log(1, 7)), None]);
         all[1].may_lead = false;
-        assert_eq!(decide(&all, CandidateWait::Waiting), best(1));
+        assert_eq!(decide(&all, 1, CandidateWait::Waiting), best(1));
         all[0].log_info = suspect(log(1, 5));
-        assert_eq!(decide(&all, CandidateWait::Waiting), ElectionVerdict::Stuck);
+        assert_eq!(decide(&all, 1, CandidateWait::Waiting), ElectionVerdict::Stuck);
     }
 }

@@ -45,6 +45,11 @@ impl Partition {
         }
     }
 
+    /// Forgets an epoch that may be a guess. That of the last record remains.
+    pub(crate) fn forget_join(&mut self) {
+        self.joined = None;
+    }
+
     /// Returns the ends that count in `epoch`, which begins at `start`. Under `replicated` the log end counts, so the mark
     /// is written and not awaited, like a record.
     pub(crate) fn counted_ends(&self, epoch: LeaderEpoch, start: Offset) -> Option<Ends> {

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::election::{CandidateWait, ElectionReplica, ElectionVerdict, decide_by_quorum};
+use super::election::{CandidateWait, ElectionReplica, ElectionVerdict, decide};
 use crate::ids::{LeaderEpoch, NodeId, Offset};
 use crate::quorum::{Quorum, wanted_among};
 use crate::stream::ReplicaLogInfo;
@@ -308,7 +308,7 @@ impl<const N: usize> State<N> {
                 },
                 last_epoch,
                 log_end: Offset(record.is_some().into()),
-                is_proven: true,
+                trust: super::trust::ReplicaTrust::Proven,
                 ..ReplicaLogInfo::default()
             };
             ElectionReplica {
@@ -316,12 +316,13 @@ impl<const N: usize> State<N> {
                 is_eligible: (self.isr | self.elr) & (1 << other) != 0,
                 is_running: true,
                 may_lead: true,
+                may_supply: true,
                 log_info: (answers & (1 << other) != 0).then_some(log_info),
             }
         };
         let needed = self.answers_needed() - usize::from(flaw == Some(Flaw::OneAnswerFewer));
         let voters: [ElectionReplica; N] = std::array::from_fn(|at| voter((node + at) % N));
-        match decide_by_quorum(&voters, needed, CandidateWait::Waiting) {
+        match decide(&voters, needed, CandidateWait::Waiting) {
             ElectionVerdict::Best(best) => Some(self.replicas[best.0 as usize].record),
             ElectionVerdict::Wait | ElectionVerdict::Stuck => None,
         }

@@ -53,21 +53,18 @@ impl RecoveredLog {
 
 /// Returns the replica whose log the first of `replicas` takes for the best once its wait is over, if it has heard enough.
 ///
-/// Each replica comes with whether it is a holder, and with its answer. `needed` is set where a quorum commits.
-pub fn best_log(replicas: &[(NodeId, bool, Option<RecoveredLog>)], needed: Option<usize>) -> Option<NodeId> {
+/// Each replica comes with whether it is a holder, and with its answer. `needed` holders must answer.
+pub fn best_log(replicas: &[(NodeId, bool, Option<RecoveredLog>)], needed: usize) -> Option<NodeId> {
     let voter = |&(node, is_eligible, log): &(NodeId, bool, Option<RecoveredLog>)| ElectionReplica {
         node,
         is_eligible,
         is_running: log.is_some(),
         may_lead: true,
+        may_supply: true,
         log_info: log.map(|log| log.0),
     };
     let voters: Vec<ElectionReplica> = replicas.iter().map(voter).collect();
-    let verdict = match needed {
-        Some(needed) => election::decide_by_quorum(&voters, needed, CandidateWait::Overdue),
-        None => election::decide(&voters, CandidateWait::Overdue),
-    };
-    match verdict {
+    match election::decide(&voters, needed, CandidateWait::Overdue) {
         ElectionVerdict::Best(node) => Some(node),
         _ => None,
     }
@@ -87,9 +84,9 @@ impl<F: Front> Shard<F> {
             mark: storage.joined_mark(slot).map(|(epoch, marker)| (epoch, storage.is_flushed(marker))),
             durability: replica.durability(),
             compares: replica.compares,
-            is_proven: replica.trust.is_proven(),
+            is_proven: replica.trust.doubt().is_none(),
             is_suspect: replica.trust.is_suspect(),
-            is_rebuilt: storage.has_unconfirmed_epochs(slot),
+            is_rebuilt: replica.trust.is_rebuilt(),
         })
     }
 }

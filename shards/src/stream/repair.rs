@@ -20,6 +20,11 @@
 //! ```
 //!
 //! Those from 48 on need feature level 10, and `BelowFloor` needs level 15.
+//!
+//! Releases up to 0.1.7 ignore the flag of a rebuilt log. For them it is also suspect and beyond repair, so that they pass it
+//! no lead, and it may have given up any offset. The last byte of that offset has its true flags.
+
+use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
@@ -27,6 +32,12 @@ use super::decode::FrameCursor;
 use super::{Encoder, Handle, Message, StreamError};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::mail::EpochEnd;
+use crate::partition::trust::{Doubt, Privilege, ReplicaTrust};
+
+/// An offset that no log reaches, and whose last byte is free.
+const ANY_OFFSET: u64 = 1 << 62;
+/// The flags of a log that is suspect and beyond repair, has given records up, and is rebuilt.
+const REBUILT_FLAGS: u8 = 2 | 16 | 64 | 128;
 
 /// A follower's description of its log. It precedes the subscription, and is sent again when it changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -40,10 +51,8 @@ pub(crate) struct ReplicaLogInfo {
     pub high_watermark: Offset,
     /// The end of the durably compacted part, or 0 while the log is damaged.
     pub cleaned: Offset,
-    /// Whether the replica has shown since its node started that it lacks nothing that it has acknowledged.
-    pub is_proven: bool,
-    /// Whether it knows that records after `log_end` may have been lost.
-    pub is_suspect: bool,
+    /// Another replica hears of any suspicion as [`Doubt::Damaged`].
+    pub trust: ReplicaTrust,
     /// Set if all that it may have lost lay below this offset. Releases before feature level 10 cannot read it.
     pub relinquished_end: Option<Offset>,
     /// Whether its producers and transactions are incomplete.
@@ -58,7 +67,7 @@ pub(crate) struct ReplicaLogInfo {
 impl ReplicaLogInfo {
     /// Whether the replica knows of nothing that it lacks.
     pub fn is_whole(&self) -> bool {
-        !(self.has_holes || self.lacks_producer_state || self.is_suspect || self.is_stale)
+        !(self.has_holes || self.lacks_producer_state || self.is_stale) && self.trust.may(Privilege::Vouch)
     }
 }
 
@@ -106,6 +115,12 @@ pub(crate) struct EpochsResponse {
 }
 
 impl EpochsResponse {
+    /// Returns each epoch with its offsets.
+    pub fn spans(&self) -> impl Iterator<Item = (LeaderEpoch, Range<Offset>)> {
+        let ends = self.starts.iter().skip(1).map(|&(_, start)| start).chain([self.end]);
+        self.starts.iter().zip(ends).map(|(&(epoch, start), end)| (epoch, start..end))
+    }
+
     fn read(f: &mut FrameCursor<'_>) -> Result<Self, StreamError> {
         let mut all =
             Self { joined: epoch(f)?, high_watermark: f.offset()?, end: f.offset()?, starts: Vec::new() };
@@ -181,17 +196,21 @@ impl Encoder {
                         .iter()
                         .for_each(|o| out.put_u64(o.0));
                     let flags = [
-                        s.is_proven,
-                        s.is_suspect,
+                        s.trust.may(Privilege::Prove),
+                        s.trust.is_suspect(),
                         s.lacks_producer_state,
                         s.has_holes,
                         s.is_beyond_repair,
                         s.is_stale,
                         s.relinquished_end.is_some(),
                     ];
-                    out.put_u8((0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum());
-                    if let Some(end) = s.relinquished_end {
-                        out.put_u64(end.0);
+                    let flags: u8 = (0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum();
+                    if s.trust.is_rebuilt() {
+                        out.put_u8(flags | REBUILT_FLAGS);
+                        out.put_u64(ANY_OFFSET | u64::from(flags));
+                    } else {
+                        out.put_u8(flags);
+                        s.relinquished_end.into_iter().for_each(|end| out.put_u64(end.0));
                     }
                 }
                 RepairMessage::LeaderOffsets(t) => {
@@ -250,10 +269,18 @@ impl<M: Message> Message for WithRepair<M> {
                 let (joined, last_epoch) = (epoch(f)?, epoch(f)?);
                 let (log_start, log_end, high_watermark, cleaned) =
                     (f.offset()?, f.offset()?, f.offset()?, f.offset()?);
-                let flags = f.u8()?;
+                let mut flags = f.u8()?;
+                let mut relinquished_end = if flags & 64 == 0 { None } else { Some(f.offset()?) };
+                let rebuilt = relinquished_end.take_if(|_| flags & REBUILT_FLAGS == REBUILT_FLAGS);
+                flags = rebuilt.map_or(flags, |end| end.0 as u8);
                 let [is_proven, is_suspect, lacks_producer_state, has_holes, is_beyond_repair, is_stale] =
                     [1, 2, 4, 8, 16, 32].map(|bit| flags & bit != 0);
-                let relinquished_end = if flags & 64 == 0 { None } else { Some(f.offset()?) };
+                let doubt = if is_suspect { Doubt::Damaged } else { Doubt::Restarted };
+                let trust = match rebuilt {
+                    Some(_) => ReplicaTrust::Rebuilt(doubt),
+                    None if is_proven && !is_suspect => ReplicaTrust::Proven,
+                    None => ReplicaTrust::Unproven(doubt),
+                };
                 if log_start > log_end || high_watermark > log_end {
                     return Err(StreamError::Impossible("a log start or high watermark above the log end"));
                 }
@@ -264,8 +291,7 @@ impl<M: Message> Message for WithRepair<M> {
                     log_end,
                     high_watermark,
                     cleaned,
-                    is_proven,
-                    is_suspect,
+                    trust,
                     relinquished_end,
                     lacks_producer_state,
                     has_holes,
@@ -381,6 +407,21 @@ mod tests {
             relinquished_end: Some(Offset(7)),
             ..ReplicaLogInfo::default()
         })]
+    }
+
+    #[test]
+    fn a_rebuilt_log_is_suspect_and_beyond_repair_for_releases_that_ignore_its_flag() {
+        for (doubt, is_beyond_repair) in [(Doubt::Restarted, true), (Doubt::Damaged, false)] {
+            let log = ReplicaLogInfo {
+                trust: ReplicaTrust::Rebuilt(doubt),
+                is_beyond_repair,
+                ..ReplicaLogInfo::default()
+            };
+            let frame = frame(vec![RepairMessage::LogInfo(log)]);
+            let read = Messages::<WithRepair<FromLeader>>::new(&frame).next();
+            assert_eq!(read, Some(Ok(WithRepair::Repair(Handle(9), RepairMessage::LogInfo(log)))));
+            assert_eq!(frame[1 + 4 + 2 * 4 + 4 * 8] & 63, 2 | 16);
+        }
     }
 
     #[test]

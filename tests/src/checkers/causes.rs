@@ -239,7 +239,7 @@ impl CauseChecker {
     fn check_all_crashed(&self, facts: &PartitionFacts<'_>, leader: &ReplicaHistory<'_>) -> CheckResult {
         let (durability, last) = (leader.durability, Offset(leader.offsets.high_watermark.0 - 1));
         let Assignment { partition, replicas, isr, .. } = facts.assignment;
-        let needed = facts.quorum.map(|quorum| quorum.answers_needed(isr.len()));
+        let needed = facts.quorum.map_or(1, |quorum| quorum.answers_needed(isr.len()));
         let recovered = |node: NodeId| {
             let seen = self.replicas.get(&node).filter(|_| facts.victim != Some(node))?;
             let (start, joined) = (seen.offsets.log_start, seen.joined.stored(durability));

@@ -415,7 +415,7 @@ impl Checkpointer {
         let mut damage = damages.of(slot).cloned().unwrap_or_default();
         damage.removed = removed;
         damage.relinquished_end.take_if(|_| self.omits_removed);
-        damage.has_unconfirmed_epochs = log.has_unconfirmed_epochs && !log.segments.is_empty();
+        damage.has_unconfirmed_epochs = log.is_rebuilt;
         Some(SyncingLog { state, damage, left: files.len(), changes: log.changes })
     }
 

@@ -380,7 +380,7 @@ fn check(
     if has_holes || replicas.derived_end(slot).is_some() || rewriting == Some(slot) {
         return CompactionCheck::Nothing;
     }
-    if core.logs.is_leaving(slot) || (log.has_unconfirmed_epochs && !replicas.epochs(slot).is_empty()) {
+    if core.logs.is_leaving(slot) || (log.is_rebuilt && !replicas.epochs(slot).is_empty()) {
         return CompactionCheck::Nothing;
     }
     let damaged = agenda.compactions.damaged(slot);

@@ -43,12 +43,20 @@ impl Damage {
     }
 }
 
+/// Why a log that recovery did not find may have had records.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LostLogs {
+    /// Entries of unknown partitions are lost.
+    pub with_journal: bool,
+    /// The checkpoint is lost, and the journal does not go back to its beginning.
+    pub with_checkpoint: bool,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Damages {
     /// What the logs lack. Whole logs have no entry.
     damaged: BTreeMap<Slot, Damage>,
-    /// Whether recovery has lost entries of unknown partitions. A log that it did not find may then have had records.
-    has_lost_logs: bool,
+    pub lost_logs: LostLogs,
 }
 
 impl Damages {
@@ -63,15 +71,6 @@ impl Damages {
     /// Forgets the damage that came from a checkpoint which recovery cannot use.
     pub fn clear(&mut self) {
         self.damaged.clear();
-    }
-
-    pub fn note_lost_logs(&mut self, are_lost: bool) {
-        self.has_lost_logs |= are_lost;
-    }
-
-    /// Whether a partition that has no log may have lost it. Only the first call after recovery can return `true`.
-    pub fn take_lost_logs(&mut self) -> bool {
-        std::mem::take(&mut self.has_lost_logs)
     }
 
     /// Sets [`Damage::is_tail_suspect`], without a bound on what is lost.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::damage::LostLogs;
 use super::handoff::DetachedLog;
 use super::reads::ReadBound;
 use super::space::SpaceLevel;
@@ -363,20 +364,23 @@ impl Storage {
         self.damages.slots()
     }
 
-    /// Returns [`Damage::has_unconfirmed_epochs`], which [`Self::damage`] leaves out: such a log lacks nothing so far.
-    pub(crate) fn has_unconfirmed_epochs(&self, slot: Slot) -> bool {
-        self.core.logs.live(slot).is_some_and(|log| log.has_unconfirmed_epochs)
+    /// Whether the log's epochs or its start are a guess. [`Self::damage`] leaves that out: such a log lacks nothing so far.
+    pub(crate) fn is_rebuilt(&self, slot: Slot) -> bool {
+        self.core.logs.live(slot).is_some_and(|log| log.is_rebuilt)
     }
 
-    pub(crate) fn confirm_epochs(&mut self, slot: Slot) {
-        if self.core.logs.get_mut(slot).is_some_and(|log| std::mem::take(&mut log.has_unconfirmed_epochs)) {
-            self.agenda.compactions.check_soon(&self.core, slot);
+    pub(crate) fn set_rebuilt(&mut self, slot: Slot, is_rebuilt: bool) {
+        let log = self.core.logs.get_mut(slot);
+        if log.is_some_and(|log| std::mem::replace(&mut log.is_rebuilt, is_rebuilt) != is_rebuilt) {
+            self.damages
+                .change(&mut self.core, &mut self.agenda, slot, |damage| damage.is_start_unknown = false);
+            self.agenda.on_replica_changed(&self.core, slot);
         }
     }
 
-    /// Whether a partition that has no log may have lost it. Only the first call after recovery can return `true`.
-    pub(crate) fn take_lost_logs(&mut self) -> bool {
-        self.damages.take_lost_logs()
+    /// Returns what may have become of the partitions that have no log. Only the first call after recovery tells.
+    pub(crate) fn take_lost_logs(&mut self) -> LostLogs {
+        std::mem::take(&mut self.damages.lost_logs)
     }
 
     /// Sets [`Damage::is_tail_suspect`], without a bound on what is lost.

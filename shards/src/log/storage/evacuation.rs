@@ -133,7 +133,7 @@ fn may_leave(core: &StorageCore, damage: Option<&Damage>, slot: Slot, name: Segm
         let may_be_truncated = damage.is_tail_suspect && !core.space.is_tight();
         may_be_truncated || damage.holes.iter().any(|hole| hole.start < end && hole.end >= name.base)
     });
-    !is_damaged && !log.config.compact && !log.has_unconfirmed_epochs && !core.logs.is_leaving(slot)
+    !is_damaged && !log.config.compact && !log.is_rebuilt && !core.logs.is_leaving(slot)
 }
 
 /// Returns the generations that segments have if they are links to a file of the shard's journal.

@@ -117,8 +117,7 @@ impl LogHandoffs {
     ) -> Option<&'static str> {
         let Some(log) = core.logs.live(slot) else { return Some("its log is being removed") };
         let has_failed = self.leaving.as_ref().is_some_and(|leaving| leaving.has_failed);
-        let is_checked =
-            scrubber.is_urgent_for(slot) || damages.of(slot).is_some() || log.has_unconfirmed_epochs;
+        let is_checked = scrubber.is_urgent_for(slot) || damages.of(slot).is_some() || log.is_rebuilt;
         let own = (has_failed || is_checked).then_some("its files are being checked or repaired");
         self.storage_obstacle(core, agenda, removals, log.partition).or(own)
     }

@@ -9,7 +9,7 @@ use crate::log::{Mark, Slot};
 use crate::mail::PartitionError;
 use crate::partition::Partition;
 use crate::partition::join::Join;
-use crate::partition::trust::{ReplicaTrust, TrustTransition};
+use crate::partition::trust::{Doubt, Privilege, TrustTransition};
 use crate::stream::ReplicaLogInfo;
 
 impl ReplicaCore {
@@ -21,11 +21,13 @@ impl ReplicaCore {
         // While this replica takes records from others, no tombstone that they need may go.
         let is_whole = !log_info.lacks_producer_state && damage.is_none_or(|damage| damage.holes.is_empty());
         let cleaned = if is_whole { self.storage.cleaned_stored(slot) } else { Offset::ZERO };
-        let is_suspect = log_info.is_suspect || damage.is_some_and(|damage| damage.is_tail_suspect);
+        let is_found_suspect = damage.is_some_and(|damage| damage.is_tail_suspect);
         ReplicaLogInfo {
             cleaned,
-            is_suspect,
-            relinquished_end: damage.and_then(|damage| damage.relinquished_end),
+            trust: if is_found_suspect { log_info.trust.with_doubt(Doubt::Damaged) } else { log_info.trust },
+            relinquished_end: damage
+                .and_then(|damage| damage.relinquished_end)
+                .filter(|_| !log_info.trust.is_rebuilt()),
             has_holes,
             is_stale: self.has_lost_tombstones(slot, Offset::ZERO),
             ..log_info
@@ -48,18 +50,20 @@ impl ReplicaCore {
         )
     }
 
-    /// Whether the replica knows of committed records from `from` on, and can read one of them.
-    pub fn has_committed_from(&self, slot: Slot, from: Offset) -> bool {
-        let partition = &self.partitions[slot];
-        let (from, end) = (from.max(partition.log_start()), partition.high_watermark());
+    /// Whether the replica can read one of the records in `range`.
+    pub fn can_read_any(&self, slot: Slot, range: Range<Offset>) -> bool {
+        let (from, end) = (range.start.max(self.partitions[slot].log_start()), range.end);
         from < end && !self.holes(slot).iter().any(|hole| hole.start <= from && end <= hole.end)
     }
 
-    /// Changes the replica's trust, and has the next checkpoint say whether it is suspect.
+    /// Changes the replica's trust, and has the next checkpoint say whether it is suspect or rebuilt.
     pub fn change_trust(&mut self, slot: Slot, transition: TrustTransition) {
         let trust = &mut self.partitions[slot].trust;
         let before = std::mem::replace(trust, trust.after(transition));
         let after = *trust;
+        if before.is_rebuilt() != after.is_rebuilt() {
+            self.storage.set_rebuilt(slot, after.is_rebuilt());
+        }
         let is_stored = self.storage.damage(slot).is_some_and(|damage| damage.is_tail_suspect);
         if before != after && after.is_suspect() != is_stored {
             self.storage.mark_tail_suspect(slot, after.is_suspect());
@@ -74,9 +78,9 @@ impl ReplicaCore {
     /// Lowers the replica's trust if its storage has found that it may lack records behind its end.
     pub fn distrust_if_tail_suspect(&mut self, slot: Slot) {
         if self.storage.damage(slot).is_some_and(|damage| damage.is_tail_suspect) {
-            match self.partitions[slot].trust {
-                ReplicaTrust::Unproven => self.change_trust(slot, TrustTransition::Damaged),
-                trust if trust.is_proven() => self.begin_relinquishing(slot),
+            match self.partitions[slot].trust.doubt() {
+                Some(Doubt::Restarted) => self.change_trust(slot, TrustTransition::Damaged),
+                None => self.begin_relinquishing(slot),
                 _ => {}
             }
         }
@@ -104,7 +108,8 @@ impl ReplicaCore {
             return None;
         }
         if !partition.repairability.is_unrepairable {
-            return partition.derived_end().map(|_| PartitionError::NotLeader);
+            let may_serve = partition.derived_end().is_none() && partition.trust.may(Privilege::Acknowledge);
+            return (!may_serve).then_some(PartitionError::NotLeader);
         }
         Some(self.loss(slot))
     }

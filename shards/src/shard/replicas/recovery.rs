@@ -5,6 +5,7 @@ use crate::batch::BatchHeader;
 use crate::ids::Offset;
 use crate::log::checkpoint::LogState;
 use crate::log::{Note, Slot};
+use crate::partition::trust::TrustTransition;
 
 impl Replicas {
     pub fn restore(&mut self, slot: Slot, state: &LogState) {
@@ -36,6 +37,9 @@ impl Replicas {
     pub fn on_recovered(&mut self) {
         for slot in self.core.partitions.taken() {
             self.core.partitions[slot].recovered();
+            if self.core.storage.is_rebuilt(slot) {
+                self.core.change_trust(slot, TrustTransition::Rebuilt);
+            }
             if self.core.partitions[slot].footprint().bytes() > 0 {
                 self.core.arm_producers(slot);
             }

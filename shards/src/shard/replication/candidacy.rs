@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::JOURNAL_RETRY;
 use super::core::ReplicationCore;
 use super::held_subscription::HeldSubscription;
 use super::leading::Leading;
@@ -21,7 +22,7 @@ use crate::mail::{Assignment, EpochEnd};
 use crate::marks::{self, RareBranch};
 use crate::partition::Partition;
 use crate::partition::election::{self, CandidateWait, ElectionReplica, ElectionVerdict};
-use crate::partition::trust::{ReplicaTrust, TrustTransition};
+use crate::partition::trust::{Privilege, ReplicaTrust, TrustTransition};
 use crate::quorum::Quorum;
 use crate::repair::{ElectionParams, Handover, HandoverReason, Veto};
 use crate::shard::replicas::{ReplicaCore, Replicas};
@@ -33,8 +34,6 @@ const HANDOVER_RETRY: Duration = Duration::from_millis(500);
 /// How long a leader with a hole tries to repair it before it passes the lead to a whole replica. Most repairs are over
 /// sooner, and clients then need no new leader.
 pub(super) const RESIGN_AFTER: Duration = Duration::from_secs(1);
-/// The least time that a candidate with unconfirmed epochs gives the running replicas to answer, if they are near.
-const EPOCHS_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Candidacies {
@@ -55,8 +54,6 @@ struct LeaderCandidate {
     answers: Vec<HeldSubscription>,
     overdue_at: Instant,
     accepts_loss: bool,
-    /// Whether it would lead already if its epochs were confirmed (rule R63).
-    only_needs_epochs: bool,
     /// Whether its log is the best, so that it leads once it is repaired.
     is_best: bool,
     /// The request to pass the lead on. It may be granted as long as the partition epoch lasts, so until then the
@@ -73,6 +70,8 @@ pub(super) enum Decision {
     Pending,
     /// No replica can lead without a loss.
     Stuck,
+    /// Its log is rebuilt, and has to take the epochs of this sound one, whose node may not lead (rule R63).
+    Unconfirmed(HeldSubscription),
     /// Its log is the best of these, of which it is the first. [`Candidacies::win`] comes next.
     Best(Vec<ElectionReplica>),
 }
@@ -82,8 +81,8 @@ pub(super) enum Decision {
 pub(super) enum Victory {
     /// The other logs show that it is beyond repair, so it has to decide again.
     Revoked,
-    /// It has yet to read its producers and transactions.
-    AwaitsRepair,
+    /// It has yet to read its producers and transactions, or to find room in its journal.
+    Deferred,
     /// It is to take its role, and then to answer the subscriptions that it has held.
     Leads(Box<Assignment>, Vec<HeldSubscription>),
 }
@@ -95,7 +94,6 @@ impl LeaderCandidate {
             answers: Vec::new(),
             overdue_at,
             accepts_loss: false,
-            only_needs_epochs: false,
             is_best: false,
             handover: None,
             tail: TailCopy::default(),
@@ -205,10 +203,6 @@ impl Candidacies {
                 .quorum
                 .as_ref()
                 .is_some_and(|quorum| quorum.answers_needed(assignment.isr.len()) > 1);
-        // A follower may be proven and elected before its leader's epochs have arrived (rule R63).
-        let needs_epochs = partition.compares
-            && core.peers.all_support_handover()
-            && replicas.storage.has_unconfirmed_epochs(slot);
         let pending_veto = match partition.veto {
             Some(Veto::Raised(by)) if !leads && partition.trust != ReplicaTrust::LossAccepted => {
                 Some(PendingVeto::new(by, partition))
@@ -231,14 +225,13 @@ impl Candidacies {
         let (own, partition) = (replicas.log_info(slot), &replicas.partitions[slot]);
         // A lead is passed on by a command that all nodes must know.
         let can_compare = partition.compares && core.peers.all_support_handover();
-        let is_doubted = !leads && (own.is_suspect || (can_compare && !own.is_proven));
+        let is_doubted =
+            !leads && (own.trust.is_suspect() || (can_compare && !own.trust.may(Privilege::Prove)));
         let has_won = partition.veto == Some(Veto::Upheld) || awaits_history;
         let must_compare = (!leads && own.lacks_producer_state)
             || (!has_won && (must_ask || is_doubted || pending_veto.is_some()));
-        let begins = must_compare || (!has_won && needs_epochs);
-        if begins && !self.all.contains_key(&slot) {
-            self.begin(core, slot, assignment.partition, pending_veto, needs_epochs);
-            self.all.get_mut(&slot).expect("it stands").only_needs_epochs = !must_compare;
+        if must_compare && !self.all.contains_key(&slot) {
+            self.begin(core, slot, assignment.partition, pending_veto);
         }
         let candidate = self.all.get_mut(&slot);
         let is_candidate = candidate.is_some();
@@ -259,12 +252,10 @@ impl Candidacies {
         slot: Slot,
         partition: PartitionId,
         pending_veto: Option<PendingVeto>,
-        needs_epochs: bool,
     ) {
         marks::reach(RareBranch::CandidateStands);
         let elected = self.elected.remove(&partition);
         let (elr, wait) = elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
-        let wait = if needs_epochs { wait.max(EPOCHS_WAIT + 3 * core.slack) } else { wait };
         let wait = if pending_veto.is_some() { VETO_WAIT + 3 * core.slack } else { wait };
         self.stand(slot, LeaderCandidate { pending_veto, ..LeaderCandidate::new(elr, core.now + wait) });
     }
@@ -406,20 +397,36 @@ impl Candidacies {
         let (assignment, candidate) = (&self.leads[&slot], &self.all[&slot]);
         let node = replicas.partitions[slot].node();
         let elr = replicas.partitions[slot].quorum.as_ref().map_or(&candidate.elr, |quorum| &quorum.elr);
-        let log_info = Some(replicas.log_info(slot));
-        let own = ElectionReplica { node, is_eligible: true, is_running: true, may_lead: true, log_info };
+        let log = replicas.log_info(slot);
+        let own = ElectionReplica {
+            node,
+            is_eligible: true,
+            is_running: true,
+            may_lead: true,
+            may_supply: true,
+            log_info: Some(log),
+        };
+        // Where the whole ISR commits, a sound holder has all that it needs.
+        let copies = replicas.partitions[slot].quorum.is_some()
+            || (!log.trust.may(Privilege::Vouch) && core.peers.all_support_veto());
         let others = self.others(slot).map(|node| ElectionReplica {
             node,
             is_eligible: assignment.isr.contains(&node) || elr.contains(&node),
             is_running: core.peers.is_running(node),
             may_lead: core.peers.may_be_successor(node),
+            may_supply: copies,
             log_info: candidate
                 .answers
                 .iter()
                 .find(|answer| answer.node == node)
                 .map(HeldSubscription::position),
         });
-        std::iter::once(own).chain(others).collect()
+        // Older releases could not confirm a rebuilt log.
+        let believes = !core.peers.all_support_veto();
+        std::iter::once(own)
+            .chain(others)
+            .map(|voter| if believes { voter.believed() } else { voter })
+            .collect()
     }
 
     fn verdict(
@@ -429,24 +436,36 @@ impl Candidacies {
         voters: &[ElectionReplica],
         candidate_wait: CandidateWait,
     ) -> ElectionVerdict {
-        let floor = replicas.partitions[slot].copy.as_ref().map_or(Offset::ZERO, |copy| copy.floor);
-        let above: Vec<ElectionReplica> = voters.iter().map(|voter| voter.above_floor(floor)).collect();
-        let Some(quorum) = &replicas.partitions[slot].quorum else {
-            // A proven log has all that is committed, so it does not wait for a longer one on a fenced node.
-            let suffices = self.all[&slot].only_needs_epochs
-                && voters[0].log_info.is_some_and(|own| own.is_proven && !own.is_beyond_repair);
-            return match election::decide(&above, candidate_wait) {
-                ElectionVerdict::Wait if suffices => ElectionVerdict::Best(voters[0].node),
-                verdict => verdict,
-            };
-        };
-        let needed = quorum.answers_needed(self.leads[&slot].isr.len());
-        match election::decide_by_quorum_at_floor(voters, needed, candidate_wait, floor) {
-            ElectionVerdict::Wait if quorum.allows_loss && candidate_wait == CandidateWait::Overdue => {
-                election::decide(&above, candidate_wait)
-            }
+        let Partition { copy, quorum, .. } = &replicas.partitions[slot];
+        let floor = copy.as_ref().map_or(Offset::ZERO, |copy| copy.floor);
+        let voters: Vec<ElectionReplica> = voters.iter().map(|voter| voter.at_floor(floor)).collect();
+        let needed = quorum.as_ref().map_or(1, |quorum| quorum.answers_needed(self.leads[&slot].isr.len()));
+        let may_lose =
+            quorum.as_ref().is_some_and(|it| it.allows_loss) && candidate_wait == CandidateWait::Overdue;
+        match election::decide(&voters, needed, candidate_wait) {
+            ElectionVerdict::Wait if may_lose => election::decide(&voters, 1, candidate_wait),
             verdict => verdict,
         }
+    }
+
+    /// Returns the best sound log, which corrects the epochs of a rebuilt one that is about to win without a sound holder.
+    pub fn corrector(
+        &self,
+        core: &ReplicationCore,
+        replicas: &ReplicaCore,
+        slot: Slot,
+    ) -> Option<HeldSubscription> {
+        let is_uncorrected = replicas.partitions[slot].trust.is_rebuilt() && !self.is_best(slot);
+        let can_correct = |answer: &&HeldSubscription| {
+            answer.position().trust.may(Privilege::Correct)
+                && core.peer_supports(answer.conn, |peer| peer.supports_veto)
+        };
+        let answers = self.answers(slot).iter().filter(|_| is_uncorrected).filter(can_correct);
+        answers
+            .max_by_key(|answer| {
+                (!answer.position().lacks_producer_state, election::rank(&answer.position()))
+            })
+            .copied()
     }
 
     /// Weighs a candidate's answers. If it has heard enough of a better log, it copies that or passes the lead on.
@@ -492,34 +511,40 @@ impl Candidacies {
         let verdict = self.verdict(replicas, slot, &voters, candidate_wait);
         tracing::debug!("{}: {verdict:?} of {voters:?}", replicas.named(replicas.partitions[slot].id));
         let candidate = self.all.get_mut(&slot).expect("it was just found");
-        candidate.is_best = verdict == ElectionVerdict::Best(voters[0].node);
-        // A proven log wins without any answer, but would then have nobody to ask for epochs (rule R63).
-        let awaits_epochs = candidate_wait == CandidateWait::Waiting
-            && replicas.storage.has_unconfirmed_epochs(slot)
-            && candidate.answers.is_empty()
-            && voters[1..].iter().any(|voter| voter.is_running);
-        match verdict {
-            ElectionVerdict::Wait => Decision::Pending,
-            ElectionVerdict::Stuck => Decision::Stuck,
-            ElectionVerdict::Best(_) if awaits_epochs => Decision::Pending,
-            ElectionVerdict::Best(_) if candidate.is_best => Decision::Best(voters),
+        let best = match verdict {
+            ElectionVerdict::Best(node) if node == voters[0].node => return Decision::Best(voters),
             ElectionVerdict::Best(node) => {
-                let answer =
-                    *candidate.answers.iter().find(|answer| answer.node == node).expect("it has answered");
-                let copies =
-                    replicas.partitions[slot].quorum.is_some() && candidate_wait != CandidateWait::Ended;
-                if copies && candidate.tail.ask(core, replicas, slot, &mut candidate.answers, answer) {
-                    return Decision::Pending;
-                }
-                // Otherwise a successor that is suspect too would wait for the operator again.
-                if candidate_wait == CandidateWait::Ended {
-                    replicas.change_trust(slot, TrustTransition::LossAcceptedOnHandover);
-                }
-                marks::reach(RareBranch::CandidatePassesLead);
-                self.pass_lead(core, replicas, slot, answer, HandoverReason::Successor);
-                Decision::Pending
+                candidate.answers.iter().find(|answer| answer.node == node).copied()
             }
+            ElectionVerdict::Wait | ElectionVerdict::Stuck => None,
+        };
+        candidate.is_best = false;
+        let Some(best) = best else {
+            return if verdict == ElectionVerdict::Stuck { Decision::Stuck } else { Decision::Pending };
+        };
+        let partition = &replicas.partitions[slot];
+        let (is_rebuilt, may_lead) = (partition.trust.is_rebuilt(), core.peers.may_be_successor(best.node));
+        if is_rebuilt
+            && !may_lead
+            && best.position().trust.may(Privilege::Correct)
+            && core.peers.all_support_veto()
+        {
+            return Decision::Unconfirmed(best);
         }
+        let copies = !may_lead
+            || (partition.quorum.is_some() && !is_rebuilt && candidate_wait != CandidateWait::Ended);
+        if (copies && candidate.tail.ask(core, replicas, slot, &mut candidate.answers, best))
+            || !core.peers.is_running(best.node)
+        {
+            return Decision::Pending;
+        }
+        // Otherwise a successor that is suspect too would wait for the operator again.
+        if candidate_wait == CandidateWait::Ended {
+            replicas.change_trust(slot, TrustTransition::LossAcceptedOnHandover);
+        }
+        marks::reach(RareBranch::CandidatePassesLead);
+        self.pass_lead(core, replicas, slot, best, HandoverReason::Successor);
+        Decision::Pending
     }
 
     fn pass_lead(
@@ -553,13 +578,15 @@ impl Candidacies {
     ) -> Victory {
         assert_eq!(voters[0].node, replicas.partitions[slot].node(), "the candidate is the first voter");
         assert!(!self.is_handing_over(slot), "a candidate does not lead while its handover may be granted");
+        self.all.get_mut(&slot).expect("it stands").is_best = true;
         // This log may have lost a deletion that was acknowledged.
         let deleted =
             voters.iter().filter_map(|voter| Some(voter.log_info?.log_start)).fold(Offset::ZERO, Offset::max);
         let partition = &replicas.partitions[slot];
         let start = deleted.min(partition.log_end());
         if start > partition.log_start() && !replicas.adopt_peer_log_start(slot, start) {
-            tracing::warn!(partition = %replicas.partitions[slot].id, "the journal has no room to repeat a deletion");
+            core.timers.set(ReplicationTimer::Candidate(slot), core.now + JOURNAL_RETRY);
+            return Victory::Deferred;
         }
         // The checkpoint that said which tombstones the log lacks may be lost.
         let cleaned =
@@ -572,7 +599,7 @@ impl Candidacies {
         let partition = &mut replicas.partitions[slot];
         partition.removal.on_removed(cleaned.min(partition.log_end()));
         if partition.derived_end().is_some() {
-            return Victory::AwaitsRepair;
+            return Victory::Deferred;
         }
         let is_confirmed = self.verdict(replicas, slot, voters, CandidateWait::Waiting)
             == ElectionVerdict::Best(voters[0].node);

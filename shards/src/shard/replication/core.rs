@@ -19,7 +19,7 @@ use crate::shard::ReplicationConfig;
 use crate::shard::io::ReplicationOutput;
 use crate::shard::replicas::ReplicaCore;
 use crate::stats::ReplicationStats;
-use crate::stream::{FromLeader, Handle, Refusal};
+use crate::stream::{FromLeader, Handle, Refusal, RepairMessage};
 use crate::time::{Instant, TimerTable};
 
 #[derive(Debug)]
@@ -79,6 +79,12 @@ impl ReplicationCore {
         self.counters.subscriptions_refused += 1;
         if let Some(encoder) = self.streams.encoder_for(conn) {
             encoder.from_leader(FromLeader::Refused { handle, reason });
+        }
+    }
+
+    pub fn send_repair(&mut self, (conn, handle): (ConnId, Handle), message: RepairMessage) {
+        if let Some(encoder) = self.streams.encoder_for(conn) {
+            encoder.repair(handle, message);
         }
     }
 

@@ -17,7 +17,6 @@ mod candidacy;
 mod core;
 mod dispatch;
 mod drain;
-mod epoch_boundaries;
 mod fill;
 mod floor_reports;
 mod follower_health;

@@ -6,7 +6,7 @@
 use super::core::ReplicationCore;
 use crate::ids::Offset;
 use crate::log::Slot;
-use crate::partition::trust::{ReplicaTrust, TrustTransition};
+use crate::partition::trust::{Doubt, TrustTransition};
 use crate::shard::replicas::ReplicaCore;
 
 /// Returns whether the replica's disk says that it may lack committed records, so that it may give some up.
@@ -16,19 +16,14 @@ pub(super) fn ensure_marked_suspect(core: &ReplicationCore, replicas: &mut Repli
         return true;
     }
     let has_changed = replicas.storage.relinquish_below(slot, replicas.partitions[slot].log_end());
-    match replicas.partitions[slot].trust {
-        trust if has_changed && trust.must_catch_up() => {
-            let checkpoint = replicas.storage.checkpoint_soon();
-            replicas.change_trust(slot, TrustTransition::RelinquishesMore(checkpoint));
-        }
-        ReplicaTrust::Refilling => {}
-        ReplicaTrust::Relinquishing(checkpoint) if replicas.storage.has_checkpoint(checkpoint) => {
+    match replicas.partitions[slot].trust.doubt().filter(|_| !has_changed) {
+        Some(Doubt::Relinquishing(checkpoint)) if replicas.storage.has_checkpoint(checkpoint) => {
             replicas.change_trust(slot, TrustTransition::Stored);
         }
-        ReplicaTrust::Relinquishing(_) => {}
+        Some(Doubt::Relinquishing(_) | Doubt::Refilling) => {}
         _ => replicas.begin_relinquishing(slot),
     }
-    replicas.partitions[slot].trust == ReplicaTrust::Refilling
+    replicas.partitions[slot].trust.doubt() == Some(Doubt::Refilling)
 }
 
 /// Truncates the log to `end`. Returns whether the journal accepted the truncation.
@@ -36,8 +31,8 @@ pub(super) fn cut(core: &ReplicationCore, replicas: &mut ReplicaCore, slot: Slot
     let partition = &replicas.partitions[slot];
     let gives_up = end.max(partition.log_start()) < partition.high_watermark() && core.peers.compare_logs();
     assert!(
-        !gives_up || partition.trust == ReplicaTrust::Refilling,
-        "committed records go only after `relinquish`"
+        !gives_up || partition.trust.doubt() == Some(Doubt::Refilling),
+        "R56: committed records go only once a checkpoint says so"
     );
     if replicas.storage.truncate(core.now, slot, end).is_err() {
         return false;

@@ -39,6 +39,15 @@ pub(super) fn supply(
     );
 }
 
+pub(super) fn send_epochs(
+    core: &mut ReplicationCore,
+    replicas: &ReplicaCore,
+    slot: Slot,
+    to: (ConnId, Handle),
+) {
+    core.send_repair(to, RepairMessage::EpochsResponse(replicas.partitions[slot].exact_epochs()));
+}
+
 /// Answers a candidate whose log ends at `from`, with a record of `last_epoch`.
 pub(super) fn supply_tail(
     core: &mut ReplicationCore,
@@ -51,10 +60,8 @@ pub(super) fn supply_tail(
     let (log_start, end) = (partition.log_start(), partition.log_end());
     // A log that ends before removed tombstones has to be recopied, which only a follower does (rule R40).
     let first = log_start.max(partition.removal.removed);
-    // A hole may hide whole epochs, and segments may show wrong ones (rule R63). Such a log cannot tell whether the
-    // candidate's records are its own, so it neither has them truncated nor continues them.
-    let knows_epochs = !replicas.storage.has_unconfirmed_epochs(slot)
-        && partition.derived_end().is_none_or(|exact_end| from <= exact_end);
+    // A log that is unsure of its epochs cannot tell whether the candidate's records are its own (rule R63).
+    let is_exact = partition.exact_end().is_some_and(|exact_end| from.min(end) <= exact_end);
     // A node that may not lead cannot take over instead, and is unsure until another leads. So it continues a log whose
     // last record it has.
     let has_last = from.0.checked_sub(1).map(Offset).is_none_or(|last| {
@@ -64,7 +71,7 @@ pub(super) fn supply_tail(
     let must_supply = has_last && !core.peers.may_be_successor(partition.node());
     let nothing = RangeResponse { from, log_start, resumes: end, batches: Bytes::new() };
     let message = match last_epoch.map(|epoch| (epoch, partition.end_of_epoch(epoch))) {
-        _ if !knows_epochs && !must_supply => RepairMessage::RangeResponse(nothing),
+        _ if !is_exact && !must_supply => RepairMessage::RangeResponse(nothing),
         Some((epoch, Some(known))) if known.epoch < epoch || known.end < from => {
             RepairMessage::Diverges(known)
         }
@@ -78,9 +85,7 @@ pub(super) fn supply_tail(
         }
         _ => RepairMessage::RangeResponse(nothing),
     };
-    if let Some(encoder) = core.streams.encoder_for(to.0) {
-        encoder.repair(to.1, message);
-    }
+    core.send_repair(to, message);
 }
 
 pub(super) fn on_supply_read(
@@ -104,9 +109,7 @@ pub(super) fn on_supply_read(
     };
     core.streams.make_room(&mut core.outputs, conn, batches.len());
     let supply = RangeResponse { from: want.from, log_start: partition.log_start(), resumes, batches };
-    if let Some(encoder) = core.streams.encoder_for(conn) {
-        encoder.repair(handle, RepairMessage::RangeResponse(supply));
-    }
+    core.send_repair((conn, handle), RepairMessage::RangeResponse(supply));
 }
 
 /// Joins those of `batches` that `want` asks for, with fillers for the gaps. Where the other replica has forgotten which

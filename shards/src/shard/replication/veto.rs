@@ -13,6 +13,8 @@ use crate::ids::{NodeId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
 use crate::partition::Partition;
+use crate::partition::election::rank;
+use crate::partition::trust::Privilege;
 use crate::repair::{Handover, HandoverReason, Veto};
 use crate::shard::replicas::ReplicaCore;
 use crate::stream::ReplicaLogInfo;
@@ -63,10 +65,11 @@ impl PendingVeto {
         let better = logs.filter(|(answer, log)| {
             let can_lead = peers.may_be_successor(answer.node)
                 && peers.is_running(answer.node)
-                && !log.lacks_producer_state;
+                && !log.lacks_producer_state
+                && log.trust.may(Privilege::Correct);
             can_lead && self.favours(own, log)
         });
-        better.max_by_key(|(_, log)| (log.joined, log.log_end)).map(|(answer, _)| *answer)
+        better.max_by_key(|(_, log)| rank(log)).map(|(answer, _)| *answer)
     }
 
     /// Whether `other` has committed records that `own` lacks, and `own` has none in their place that may be committed.
@@ -90,9 +93,14 @@ pub(super) fn try_veto(core: &mut ReplicationCore, replicas: &ReplicaCore, slot:
         return false;
     };
     // Such a log could not lead. One that the bucket contradicts would be emptied first (rule R55).
-    let is_unfit = partition.derived_end().is_some() || partition.history_end_if_apart().is_some();
+    let is_unfit =
+        partition.exact_end() != Some(partition.log_end()) || partition.history_end_if_apart().is_some();
     let is_judged = matches!(partition.veto, Some(Veto::Raised(_) | Veto::Overruled));
-    if is_unfit || is_judged || !core.peers.all_support_veto() || !replicas.has_committed_from(slot, kept) {
+    if is_unfit
+        || is_judged
+        || !core.peers.all_support_veto()
+        || !replicas.can_read_any(slot, kept..partition.high_watermark())
+    {
         return false;
     }
     // A fenced node is not given the lead, so it waits with its one veto.

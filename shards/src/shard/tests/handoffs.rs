@@ -122,7 +122,7 @@ fn a_departure_behind_the_lost_end_of_the_journal_holds_up_no_checkpoint() {
     rest(&mut home);
     assert!(home.files[&FileName::Checkpoint] != before, "no checkpoint is written");
     // The lost entries may have been all that the shard had of another log.
-    assert!(home.shard.replicas.storage.take_lost_logs());
+    assert!(home.shard.replicas.storage.take_lost_logs().with_journal);
 }
 
 #[test]

@@ -211,13 +211,13 @@ fn a_successor_keeps_records_whose_epoch_lies_in_a_hole_of_the_better_log() {
     assert_eq!((world.leader(), world.replica(B, 0).high_watermark()), (B, Offset(0)));
     assert_eq!(world.replica(C, 0).end_of_epoch(LeaderEpoch(0)), None);
     world.pass(WAIT + 3 * SECOND);
-    assert_eq!((world.leader(), world.replica(B, 0).log_end()), (C, Offset(5)));
+    assert_eq!((world.leader(), world.replica(B, 0).log_end()), (B, Offset(5)));
     world.start_up(&[A]);
     world.assert_whole();
 }
 
 #[test]
-fn a_successor_copies_from_a_rebuilt_log_whose_node_may_not_lead() {
+fn a_rebuilt_log_is_not_one_of_the_answers_that_a_successor_needs() {
     let mut world = by_quorum(0);
     // The journal gives up the file that has the first records.
     for numbers in [0..40, 40..55, 55..70, 70..85] {
@@ -235,6 +235,9 @@ fn a_successor_copies_from_a_rebuilt_log_whose_node_may_not_lead() {
         world.direct(node, ShardCommand::Peers(peers.into()));
     }
     world.pass(WAIT + 3 * SECOND);
+    assert!(!leads(&world, B));
+    world.start_up(&[A]);
+    world.pass(SECOND);
     assert!(leads(&world, B));
     assert_eq!(world.consume().unwrap(), world.written);
 }

@@ -219,7 +219,7 @@ fn a_suspect_replica_is_proven_by_catching_up_before_it_enters_the_isr() {
     world.cut_off.clear();
     world.pass(3 * SECOND);
     assert!(!world.state.isr.contains(&C));
-    assert!(world.replica(C, 0).trust.is_proven());
+    assert!(world.replica(C, 0).trust.doubt().is_none());
 }
 
 #[test]
@@ -419,7 +419,8 @@ fn the_longest_log_learns_in_its_election_that_its_hole_may_have_held_removed_to
     world.crash(&[C, B]);
     world.produce(Acks::Leader, keyed("z=0")).unwrap();
     world.stop(&[A]);
-    world.files(A).remove(&FileName::Checkpoint);
+    // No holder is sound, so the longest log contends.
+    [A, B].into_iter().for_each(|node| drop(world.files(node).remove(&FileName::Checkpoint)));
     world.damage_segment(A, "m=beside", InjectedDamage::Record);
     world.start_up(&ALL);
     assert!(world.pass_until(WAIT, |cluster| cluster.replica(A, 0).repairability.is_beyond_repair));

@@ -5,7 +5,7 @@ use super::comparing::with_a_short_log;
 use super::damage::*;
 use super::world::*;
 use super::*;
-use crate::partition::trust::ReplicaTrust;
+use crate::partition::trust::{Doubt, ReplicaTrust};
 use crate::repair::Veto;
 
 /// Returns a cluster that A leads without the last four of ten records. It has added one in their place.
@@ -95,10 +95,10 @@ fn a_follower_that_has_truncated_committed_records_is_suspect_also_after_a_crash
     let mut world = with_a_leader_that_has_gone_on(|world| world.state.config.isr_min = 1);
     world.start_up(&[B]);
     assert!(world.pass_until(10 * SECOND, |cluster| cluster.stats(B).truncations > 0));
-    assert_eq!(world.replica(B, 0).trust, ReplicaTrust::Refilling);
+    assert_eq!(world.replica(B, 0).trust, ReplicaTrust::Unproven(Doubt::Refilling));
     world.crash(&[A, B]);
     world.start_fenced(B);
-    assert_eq!(world.replica(B, 0).trust, ReplicaTrust::Suspect);
+    assert_eq!(world.replica(B, 0).trust, ReplicaTrust::Unproven(Doubt::Damaged));
 }
 
 #[test]
@@ -127,14 +127,12 @@ fn a_follower_that_is_refilling_gives_up_further_records_only_once_its_disk_says
     world.start_up(&[B]);
     let core = &mut world.rig(B).shard.replicas;
     let slot = core.slot(partition(0)).unwrap();
-    core.partitions[slot].trust = ReplicaTrust::Refilling;
+    core.partitions[slot].trust = ReplicaTrust::Unproven(Doubt::Refilling);
     world.cut_off.clear();
-    assert!(
-        world.pass_until(WAIT, |cluster| matches!(
-            cluster.replica(B, 0).trust,
-            ReplicaTrust::Relinquishing(_)
-        ))
-    );
+    assert!(world.pass_until(WAIT, |cluster| matches!(
+        cluster.replica(B, 0).trust,
+        ReplicaTrust::Unproven(Doubt::Relinquishing(_))
+    )));
     assert_eq!(world.stats(B).truncations, 0);
     assert!(world.pass_until(WAIT, |cluster| cluster.stats(B).truncations > 0));
 }

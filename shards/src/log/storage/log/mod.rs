@@ -66,8 +66,9 @@ pub(super) struct PartitionLog {
     pub compaction: CompactionProgress,
     pub unsynced: Unsynced,
     pub stray_files: StrayFiles,
-    /// See [`Damage::has_unconfirmed_epochs`](crate::log::checkpoint::Damage::has_unconfirmed_epochs).
-    pub has_unconfirmed_epochs: bool,
+    /// Whether its epochs or its start are a guess. A checkpoint stores this as
+    /// [`Damage::has_unconfirmed_epochs`](crate::log::checkpoint::Damage::has_unconfirmed_epochs).
+    pub is_rebuilt: bool,
     pub work: FileWork,
     /// When retention next checks the log. Normally this is when the first segment expires.
     pub expiry: LogTimer,
@@ -173,7 +174,7 @@ impl PartitionLog {
             compaction: CompactionProgress::default(),
             unsynced: Unsynced::default(),
             stray_files: StrayFiles::Unknown,
-            has_unconfirmed_epochs: false,
+            is_rebuilt: false,
             work: FileWork::default(),
             expiry: LogTimer::default(),
             roll: LogTimer::default(),

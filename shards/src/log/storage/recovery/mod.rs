@@ -353,7 +353,7 @@ impl StorageRecovery {
             Some(_) => marks::reach(RareBranch::DamagedSegmentClosed),
             None => {}
         }
-        log.has_unconfirmed_epochs = (is_rebuilt && applier.core.is_repair_enabled)
+        log.is_rebuilt = (is_rebuilt && applier.core.is_repair_enabled)
             || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));
         log.stray_files = if is_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };
         if is_rebuilt {
@@ -502,7 +502,7 @@ impl StorageRecovery {
         }
         let log = applier.core.logs.get_mut(slot).expect("the caller found it");
         // After a crash before the first checkpoint the journal has every batch, so no epoch comes from a segment.
-        log.has_unconfirmed_epochs &= log.segments.first().is_some_and(|first| first.base < base);
+        log.is_rebuilt &= log.segments.first().is_some_and(|first| first.base < base);
         if log.end <= base {
             return true;
         }
@@ -559,6 +559,9 @@ impl StorageRecovery {
             report.cut.is_some_and(|cut| cut.damaged) || self.ends_before_checkpoint(applier.core);
         if applier.core.salvages() {
             is_cut |= self.end_salvage(applier, start, &report, &mut damaged);
+        }
+        if applier.core.is_repair_enabled {
+            self.mark_guesses(applier, start, &report);
         }
         is_cut |= self.homes.resume_handoffs(applier.core, applier.agenda, handoffs);
         applier.core.is_clean_start = start == RecoverySource::Clean

@@ -73,7 +73,7 @@ impl StorageRecovery {
     /// Notes that entries up to `upto` are lost, of one partition or of any.
     pub fn on_lost(&mut self, applier: &mut Applier<'_>, partition: Option<PartitionId>, upto: Lsn) {
         marks::reach(RareBranch::JournalEntriesLost);
-        applier.damages.note_lost_logs(partition.is_none());
+        applier.damages.lost_logs.with_journal |= partition.is_none();
         let slots: Vec<Slot> = match partition {
             Some(partition) => self.replayed_log(applier, partition, upto).into_iter().collect(),
             None => applier
@@ -113,6 +113,25 @@ impl StorageRecovery {
         }
     }
 
+    /// Marks the logs that have had to guess their start or their end, besides those with epochs from segments (rule R63).
+    pub(super) fn mark_guesses(
+        &self,
+        applier: &mut Applier<'_>,
+        start: RecoverySource,
+        report: &RecoveryReport,
+    ) {
+        let last = applier.core.journal.as_ref().expect("it was just recovered").last_lsn();
+        let has_lost_checkpoint =
+            matches!(start, RecoverySource::New | RecoverySource::Rebuilt) && report.chunks < last.chunk;
+        applier.damages.lost_logs.with_checkpoint = has_lost_checkpoint;
+        for slot in applier.core.logs.slots().collect::<Vec<_>>() {
+            let is_in_journal = self.logs.get(slot.0 as usize).is_some_and(|log| log.has_replayed_batch);
+            let is_start_unknown = applier.damages.of(slot).is_some_and(|damage| damage.is_start_unknown);
+            let log = applier.core.logs.get_mut(slot).expect("it is live");
+            log.is_rebuilt |= is_start_unknown || (has_lost_checkpoint && !is_in_journal);
+        }
+    }
+
     /// Marks the logs that may have lost their end. Adds those that must be truncated to `cuts`. Returns whether
     /// the journal ends earlier than the other files say.
     pub(super) fn end_salvage(
@@ -132,7 +151,7 @@ impl StorageRecovery {
         let is_end_lost = is_gone
             || self.ends_before_checkpoint(applier.core)
             || self.logs.iter().any(|log| log.noted > last);
-        applier.damages.note_lost_logs(is_end_lost);
+        applier.damages.lost_logs.with_journal |= is_end_lost;
         for slot in applier.core.logs.slots().collect::<Vec<_>>() {
             let known = self.logs.get(slot.0 as usize).copied().unwrap_or_default();
             if !known.may_have_lost_entries && !is_end_lost {

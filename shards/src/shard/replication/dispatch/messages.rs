@@ -2,11 +2,10 @@
 
 use bytes::Bytes;
 
-use super::super::epoch_boundaries::send_epochs;
 use super::super::floor_reports;
 use super::super::following::ReplicatedRecords;
 use super::super::streams::StreamPeer;
-use super::super::supplying::{supply, supply_tail};
+use super::super::supplying::{send_epochs, supply, supply_tail};
 use super::super::timer::ReplicationTimer;
 use super::ShardReplication;
 use crate::front::CloseReason;
@@ -216,8 +215,7 @@ impl ShardReplication {
             (RepairMessage::EpochsRequest, Some(slot)) => send_epochs(&mut self.core, replicas, slot, from),
             (RepairMessage::EpochsResponse(epochs), _) => {
                 if let Some(slot) = self.candidacies.answered_by(from) {
-                    self.on_epochs(replicas, slot, &epochs);
-                    self.decide(replicas, slot);
+                    self.decide_with(replicas, slot, Some((from, &epochs)));
                 }
             }
             (RepairMessage::RangeRequest(_) | RepairMessage::EpochsRequest, None) => {}
@@ -322,8 +320,14 @@ impl ShardReplication {
                 if let Some(slot) = following.subscribed(replicas, conn, handle, leader_epoch) {
                     following.on_accepted(slot, ends.high_watermark);
                     following.send_owed_log_info(core, repairs, replicas, slot);
-                    self.request_epochs(replicas, slot);
-                    self.following.apply_leader_watermarks(&self.core, replicas, slot, leader_epoch, ends);
+                    self.ask_leader_for_epochs(replicas, slot);
+                    self.following.apply_leader_watermarks(
+                        &mut self.core,
+                        replicas,
+                        slot,
+                        leader_epoch,
+                        ends,
+                    );
                     self.repairs.wake(&mut self.core, replicas, slot);
                 }
             }
@@ -382,7 +386,7 @@ impl ShardReplication {
                 following.on_leader_offsets(core, repairs, replicas, slot, leader, offsets)
             }
             (RepairMessage::EpochsRequest, Some(slot)) => send_epochs(core, replicas, slot, leader),
-            (RepairMessage::EpochsResponse(epochs), Some(slot)) => self.on_epochs(replicas, slot, &epochs),
+            (RepairMessage::EpochsResponse(epochs), Some(slot)) => self.confirm(replicas, slot, &epochs),
             (RepairMessage::ResetLog | RepairMessage::BelowFloor(_), _) | (_, None) => {}
         }
         Ok(())

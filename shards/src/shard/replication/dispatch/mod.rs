@@ -1,5 +1,6 @@
 //! Joins the jobs of replication. It passes the shard's inputs and timers to them, and has no state besides them.
 
+mod confirming;
 mod handoff;
 mod messages;
 mod repairing;

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use super::super::epoch_boundaries::adopt_epochs;
 use super::super::relinquish::cut;
 use super::super::repair::{MissingRange, RepairProgress, Suppliers, on_unrepairable, retry_soon};
 use super::super::supplying::on_supply_read;
@@ -14,7 +13,6 @@ use crate::log::storage::{ReadFault, RepairEvent};
 use crate::marks::{self, RareBranch};
 use crate::repair::RepairStats;
 use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
-use crate::stream::EpochsResponse;
 
 impl ShardReplication {
     pub fn on_repair_event(&mut self, replicas: &mut Replicas, slot: Slot, event: RepairEvent) {
@@ -86,7 +84,7 @@ impl ShardReplication {
     }
 
     /// Acts on a change of what the replica lacks, or of how far it has compacted.
-    fn on_replica_changed(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub(super) fn on_replica_changed(&mut self, replicas: &mut Replicas, slot: Slot) {
         let was_damaged = self.repairs.is_damaged(slot);
         if !self.repairs.update(&mut self.core, replicas, slot) {
             return;
@@ -177,19 +175,5 @@ impl ShardReplication {
         let Some(assignment) = resigned else { return false };
         self.go_offline(replicas, slot, assignment);
         cut(&self.core, replicas, slot, hole)
-    }
-
-    pub(super) fn on_epochs(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
-        if !replicas.storage.has_unconfirmed_epochs(slot) {
-            return;
-        }
-        if let Some(start) = adopt_epochs(&mut self.core, replicas, slot, epochs) {
-            // Producers and transactions came from the same batches.
-            self.repairs.on_underived(replicas, slot, start);
-            replicas.storage.on_replica_changed(slot);
-            self.on_replica_changed(replicas, slot);
-        }
-        replicas.storage.confirm_epochs(slot);
-        self.repairs.wake(&mut self.core, replicas, slot);
     }
 }

@@ -1,13 +1,13 @@
 //! Applies partition assignments, and updates pending requests and subscriptions when a replica's role changes.
 
 use super::super::candidacy::{Decision, Victory};
-use super::super::epoch_boundaries::request_epochs_if_unconfirmed;
 use super::super::follower_health::FollowerHealth;
 use super::super::history::continue_history;
 use super::super::in_sync::arm_lag_check;
 use super::super::joining::join_epoch;
 use super::super::repair::on_unrepairable;
 use super::ShardReplication;
+use super::confirming::ToldEpochs;
 
 use crate::ids::PartitionId;
 use crate::log::Slot;
@@ -21,12 +21,16 @@ use crate::stream::Refusal;
 
 impl ShardReplication {
     pub fn assign_all(&mut self, replicas: &mut Replicas, assignments: &[Assignment]) {
-        let has_lost_logs = replicas.storage.take_lost_logs();
+        let lost_logs = replicas.storage.take_lost_logs();
         for assignment in assignments {
             let is_new = replicas.storage.slot(assignment.partition).is_none();
             let slot = replicas.storage.open(assignment.partition);
-            if is_new && has_lost_logs {
+            if is_new && lost_logs.with_journal {
                 replicas.storage.mark_tail_suspect(slot, true);
+            }
+            if is_new && lost_logs.with_checkpoint {
+                replicas.partitions.get_or_new(slot, assignment.partition);
+                replicas.change_trust(slot, TrustTransition::Rebuilt);
             }
             self.assign(replicas, slot, assignment);
         }
@@ -81,17 +85,23 @@ impl ShardReplication {
 
     /// Lets a candidate lead or pass the lead on, if it has heard enough.
     pub(super) fn decide(&mut self, replicas: &mut Replicas, slot: Slot) {
+        self.decide_with(replicas, slot, None);
+    }
+
+    /// Like [`Self::decide`], with the epochs that a replica has just told.
+    pub(super) fn decide_with(&mut self, replicas: &mut Replicas, slot: Slot, told: Option<ToldEpochs<'_>>) {
         let voters = match self.candidacies.decide(&mut self.core, replicas, slot) {
             Decision::Pending => return,
             Decision::Stuck => return on_unrepairable(replicas, slot),
+            Decision::Unconfirmed(source) => return self.confirm_candidate(replicas, slot, source, told),
             Decision::Best(voters) => voters,
         };
-        if self.request_epochs(replicas, slot) {
+        if !self.correct_candidate(replicas, slot, told) {
             return;
         }
         match self.candidacies.win(&mut self.core, replicas, slot, &voters) {
             Victory::Revoked => self.decide(replicas, slot),
-            Victory::AwaitsRepair => self.repairs.wake(&mut self.core, replicas, slot),
+            Victory::Deferred => self.repairs.wake(&mut self.core, replicas, slot),
             Victory::Leads(assignment, answers) => {
                 self.take_role(replicas, slot, &assignment);
                 for answer in answers {
@@ -109,12 +119,6 @@ impl ShardReplication {
         for slot in self.candidacies.slots() {
             self.decide(replicas, slot);
         }
-    }
-
-    /// Returns whether the replica waits for another one's leader epochs.
-    pub(super) fn request_epochs(&mut self, replicas: &mut ReplicaCore, slot: Slot) -> bool {
-        let (answers, leader) = (self.candidacies.answers(slot), self.following.subscription(slot));
-        request_epochs_if_unconfirmed(&mut self.core, replicas, slot, answers, leader)
     }
 
     /// Has an elected replica serve nothing for now.
@@ -139,7 +143,6 @@ impl ShardReplication {
             AssignmentEffect::LeadingAnew => {
                 replicas.change_trust(slot, TrustTransition::Won);
                 self.following.unfollow(&mut self.core, &mut self.repairs, slot);
-                replicas.storage.confirm_epochs(slot);
                 replicas.refuse_waiters(slot);
                 self.leading.end_subscriptions(&mut self.core, slot, Refusal::FencedEpoch);
                 self.begin_to_lead(replicas, slot);

@@ -6,14 +6,18 @@ use super::super::repair::Repairs;
 use super::Following;
 use crate::ids::ConnId;
 use crate::log::Slot;
-use crate::partition::trust::TrustTransition;
+use crate::partition::trust::{Privilege, TrustTransition};
 use crate::shard::replicas::ReplicaCore;
 use crate::stream::{Ack, Handle, LeaderOffsets, RepairMessage};
 
 impl Following {
     /// Returns the accepted subscription of a follower whose leader takes part in repairs.
     pub fn subscription(&self, slot: Slot) -> Option<(ConnId, Handle)> {
-        let followed = self.followed.get(&slot).filter(|f| f.is_accepted && f.epoch_start.is_some())?;
+        self.accepted(slot).filter(|_| self.followed[&slot].epoch_start.is_some())
+    }
+
+    pub(super) fn accepted(&self, slot: Slot) -> Option<(ConnId, Handle)> {
+        let followed = self.followed.get(&slot).filter(|followed| followed.is_accepted)?;
         self.links.conn(followed.link).zip(followed.handle)
     }
 
@@ -54,7 +58,9 @@ impl Following {
         self.followed.entry(slot).and_modify(|followed| followed.owes_log_info = false);
         let mut log_info = replicas.log_info(slot);
         log_info.is_stale |= repairs.misses_tombstones(slot);
-        log_info.relinquished_end.take_if(|_| !core.peer_supports(conn, |peer| peer.supports_veto));
+        if !core.peer_supports(conn, |peer| peer.supports_veto) {
+            (log_info.trust, log_info.relinquished_end) = (log_info.trust.believed(), None);
+        }
         if core.peer_supports(conn, |peer| peer.repairs)
             && let Some(encoder) = core.streams.encoder_for(conn)
         {
@@ -99,6 +105,9 @@ impl Following {
         handle: Handle,
     ) -> Option<Ack> {
         let (partition, followed) = (replicas.partitions.get(slot)?, self.followed.get(&slot)?);
+        if !partition.trust.may(Privilege::Acknowledge) {
+            return None;
+        }
         // A leader of a release that compares no logs names no start.
         let (epoch, start) = (partition.follower()?.epoch, followed.epoch_start.unwrap_or_default());
         if followed.epoch_start.is_some() {

@@ -31,7 +31,7 @@ impl Following {
     /// Handles the offsets that a leader has sent without records.
     pub fn on_watermark(
         &mut self,
-        core: &ReplicationCore,
+        core: &mut ReplicationCore,
         replicas: &mut Replicas,
         conn: ConnId,
         handle: Handle,
@@ -176,7 +176,7 @@ impl Following {
     /// Applies the leader's high watermark and log start offset (rules R17 and R24 in the crate's README).
     pub fn apply_leader_watermarks(
         &mut self,
-        core: &ReplicationCore,
+        core: &mut ReplicationCore,
         replicas: &mut Replicas,
         slot: Slot,
         epoch: LeaderEpoch,
@@ -184,11 +184,15 @@ impl Following {
     ) {
         let Some(partition) = replicas.partitions.get_mut(slot) else { return };
         let learnt = partition.learn(epoch, ends);
-        if let Some(start) = learnt.start
-            && replicas.storage.advance_start(core.now, slot, start).is_ok()
-        {
-            replicas.partitions[slot].start_at(start);
-            self.schedule_ack(slot);
+        if let Some(start) = learnt.start {
+            if replicas.storage.advance_start(core.now, slot, start).is_ok() {
+                replicas.partitions[slot].start_at(start);
+                self.schedule_ack(slot);
+            } else if let Some((conn, handle)) = self.accepted(slot) {
+                // An idle leader names its start only once for each subscription.
+                unsubscribe(core, conn, handle);
+                self.resubscribe(core, slot, false);
+            }
         }
         if learnt.moved {
             replicas.answer_committed(slot);

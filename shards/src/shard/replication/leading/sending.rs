@@ -305,9 +305,9 @@ impl Leading {
         let sub = out.subs.get_mut(&handle).filter(|sub| sub.next == from)?;
         let slot = sub.slot;
         // The follower may have what another hole lacks, and only a subscriber is asked.
+        // The hole may begin within the follower's next batch.
         sub.is_held = sub.log_info.is_some()
-            && matches!(result, Err(ReadFault::Hole { .. }))
-            && replicas.storage.damage(slot).and_then(|d| d.hole_from(from)).is_some_and(|h| h.start <= from);
+            && matches!(result, Err(ReadFault::Hole { from: at, .. }) if replicas.holes(slot).iter().any(|hole| hole.contains(&at)));
         sub.is_busy = sub.is_held;
         if sub.is_held {
             return Some(slot);

@@ -12,6 +12,7 @@ use crate::batch;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
+use crate::partition::trust::Privilege;
 use crate::round_trip::slack_for_bytes;
 use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 use crate::sort;
@@ -27,6 +28,8 @@ pub(super) struct RepairFetch {
     pub range: Range<Offset>,
     /// The subscriptions of the replicas that have not answered. The last one was asked.
     sources: Vec<(ConnId, Handle)>,
+    /// Those of them whose logs are rebuilt, and may have batches from before a truncation.
+    rebuilt: Vec<(ConnId, Handle)>,
     /// How many of the first `sources` may hold records that a removed tombstone deletes.
     stale: usize,
     /// Whether all other replicas are among those that answer.
@@ -68,7 +71,14 @@ impl Repairs {
             leading.log_infos(slot).map(|(of, log)| ((of.conn, of.handle), log)).collect();
         others.extend(answers.filter_map(|answer| Some((answer.id(), answer.log_info?))));
         let is_stale = |log: &ReplicaLogInfo| log.is_stale || log.log_end < partition.removal.removed;
-        sort::by_key(&mut others, |(_, log)| (!is_stale(log), !log.has_holes, log.is_proven));
+        sort::by_key(&mut others, |(_, log)| {
+            (!is_stale(log), !log.has_holes, log.trust.may(Privilege::Prove))
+        });
+        let rebuilt = others
+            .iter()
+            .filter(|(_, log)| !log.trust.may(Privilege::Correct))
+            .map(|&(source, _)| source)
+            .collect();
         let stale = others.iter().filter(|(_, log)| is_stale(log)).count();
         let sources: Vec<_> = others.into_iter().map(|(source, _)| source).chain(leader).collect();
         let is_elected = is_best || partition.is_leader();
@@ -79,6 +89,7 @@ impl Repairs {
             resumes: range.end,
             range: range.clone(),
             sources,
+            rebuilt,
             stale,
             covers_all_replicas,
             is_uncommitted,
@@ -167,7 +178,7 @@ impl Repairs {
         core: &mut ReplicationCore,
         replicas: &mut ReplicaCore,
         source: (ConnId, Handle),
-        supply: RangeResponse,
+        mut supply: RangeResponse,
     ) -> Option<MissingRange> {
         let job = self.job.as_mut().filter(|job| replicas.partitions.get(job.slot).is_some())?;
         let is_asked = |fetch: &&mut RepairFetch| {
@@ -180,18 +191,20 @@ impl Repairs {
             self.take_as_deleted(replicas, start);
             return None;
         }
+        let partition = &replicas.partitions[job.slot];
+        if fetch.rebuilt.contains(&source) && !partition.trust.is_rebuilt() {
+            let own = |batch: &&[u8]| !batch::is_foreign(batch, |offset| partition.epoch_of(offset));
+            supply.batches.truncate(batches(&supply.batches).take_while(own).map(<[u8]>::len).sum());
+        }
         if supply.batches.is_empty() {
             fetch.sources.pop();
             fetch.resumes = fetch.resumes.min(supply.resumes.max(supply.from.plus(1)));
             fetch.covers_all_replicas &= supply.resumes > supply.from;
             return self.ask_next(core, replicas);
         }
-        let mut rest = &supply.batches[..];
-        while let Ok(header) = batch::parse_header(rest)
-            && header.base().is_some_and(|base| base < fetch.range.end)
-        {
+        let headers = batches(&supply.batches).filter_map(|batch| batch::parse_header(batch).ok());
+        for header in headers.take_while(|header| header.base().is_some_and(|base| base < fetch.range.end)) {
             replicas.partitions[job.slot].learn_epoch(&header);
-            rest = rest.get(header.len as usize..).unwrap_or_default();
         }
         job.fetch = None;
         marks::reach(RareBranch::RepairSupplied);
@@ -239,6 +252,7 @@ impl Repairs {
         let partition = &replicas.partitions[slot];
         let is_start_unknown = replicas.storage.damage(slot).is_some_and(|damage| damage.is_start_unknown);
         let repair = self.all.get_mut(&slot);
+        // Only a rebuilt log that no sound holder could correct gets here with an unknown start.
         let may_be_deleted = is_start_unknown && range.start == partition.log_start() && !is_uncommitted;
         if covers_all_replicas && may_be_deleted {
             return self.take_as_deleted(replicas, resumes);
@@ -258,6 +272,11 @@ impl Repairs {
         job.is_given_up = true;
         replicas.storage.cancel_rewrite();
     }
+}
+
+/// Splits what a replica has supplied, as far as it is whole batches.
+fn batches(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || rest.split_off(..batch::parse_header(rest).ok()?.len as usize))
 }
 
 /// Supplies batches without records for `range`.

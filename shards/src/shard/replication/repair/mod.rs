@@ -228,7 +228,7 @@ impl Repairs {
         let partition = replicas.partitions.get(slot).filter(|_| may_run)?;
         let is_best = suppliers.candidacies.is_best(slot);
         let source = match suppliers.leader {
-            _ if replicas.storage.has_unconfirmed_epochs(slot) => RepairSource::None,
+            Some(_) if partition.trust.is_rebuilt() => RepairSource::None,
             Some(_) => RepairSource::Leader,
             None if partition.is_leader() || is_best => RepairSource::Followers,
             None => RepairSource::None,

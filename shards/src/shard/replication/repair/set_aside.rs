@@ -28,18 +28,14 @@ impl Repairs {
     ) -> bool {
         let partition = &replicas.partitions[slot];
         let kept = kept.max(partition.log_start());
-        // A log that has forgotten its start has forgotten its high watermark too. If all of it goes, that may be the
-        // last copy of a partition whose other replicas were emptied.
-        let may_be_last_copy = kept == partition.log_start()
-            && replicas.storage.damage(slot).is_some_and(|damage| {
-                damage.is_start_unknown
-                    && damage.holes.first().is_some_and(|hole| hole.end < partition.log_end())
-            });
-        if (kept >= partition.high_watermark() && !may_be_last_copy) || !core.peers.compare_logs() {
+        // A rebuilt log has forgotten its high watermark. If all of it goes, the other replicas may have been emptied.
+        let is_emptied_guess = partition.trust.is_rebuilt() && kept == partition.log_start();
+        let committed = if is_emptied_guess { partition.log_end() } else { partition.high_watermark() };
+        if kept >= committed || !core.peers.compare_logs() {
             return true;
         }
         ensure_marked_suspect(core, replicas, slot)
-            && (!(may_be_last_copy || replicas.has_committed_from(slot, kept))
+            && (!replicas.can_read_any(slot, kept..committed)
                 || self.ensure_set_aside(core, replicas, slot, kept, epoch))
     }
 

@@ -1,0 +1,126 @@
+//! A rebuilt log takes the leader epochs of another replica (rule R63).
+//!
+//! It then reads its log again, so that each batch that contradicts them becomes a hole.
+
+use std::time::Duration;
+
+use super::super::held_subscription::HeldSubscription;
+use super::super::log_lines::LogLineKind;
+use super::super::relinquish::cut;
+use super::super::timer::ReplicationTimer;
+use super::ShardReplication;
+use crate::ids::{ConnId, Offset};
+use crate::log::Slot;
+use crate::marks::{self, RareBranch};
+use crate::partition::trust::TrustTransition;
+use crate::shard::replicas::Replicas;
+use crate::stream::{EpochsResponse, Handle, RepairMessage};
+
+/// The time after which a candidate asks again.
+const REQUEST_RETRY: Duration = Duration::from_millis(500);
+
+/// The epochs that have just arrived on a subscription.
+pub(super) type ToldEpochs<'a> = ((ConnId, Handle), &'a EpochsResponse);
+
+impl ShardReplication {
+    /// Call this when a leader has accepted the subscription.
+    pub(super) fn ask_leader_for_epochs(&mut self, replicas: &mut Replicas, slot: Slot) {
+        if !replicas.partitions[slot].trust.is_rebuilt() {
+            return;
+        }
+        match self.following.subscription(slot) {
+            Some(leader) if self.core.peer_supports(leader.0, |peer| peer.supports_veto) => {
+                self.core.send_repair(leader, RepairMessage::EpochsRequest);
+            }
+            // The leader's release tells no epochs.
+            _ => self.confirm(replicas, slot, &EpochsResponse::default()),
+        }
+    }
+
+    /// Ends the guess of a rebuilt log, whose last record is in the log with these `epochs`.
+    pub(super) fn confirm(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
+        if !replicas.partitions[slot].trust.is_rebuilt() {
+            return;
+        }
+        self.adopt(replicas, slot, epochs, epochs.end);
+        replicas.partitions[slot].forget_join();
+        replicas.change_trust(slot, TrustTransition::Confirmed);
+        // Even equal epochs may hide a batch of an older one, which its producers and transactions reflect.
+        self.read_again(replicas, slot);
+        self.following.schedule_ack(slot);
+    }
+
+    /// Confirms a candidate by a sound log. As a follower would, it first truncates what that log lacks.
+    pub(super) fn confirm_candidate(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        source: HeldSubscription,
+        told: Option<ToldEpochs<'_>>,
+    ) {
+        // A log with a hole tells only some of its epochs.
+        let epochs = self.epochs_of(source, slot, told).filter(|epochs| epochs.end >= source.asked.offset);
+        let Some(epochs) = epochs else { return };
+        let Some(end) = replicas.partitions[slot].divergence_from(epochs) else {
+            self.confirm(replicas, slot, epochs);
+            return self.decide(replicas, slot);
+        };
+        if self.repairs.may_truncate(&self.core, replicas, slot, end, source.asked.leader_epoch)
+            && cut(&self.core, replicas, slot, end)
+        {
+            self.decide(replicas, slot);
+        }
+    }
+
+    /// Corrects a rebuilt log that has won without a sound holder, where it must agree with another. Returns whether it may
+    /// go on.
+    pub(super) fn correct_candidate(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        told: Option<ToldEpochs<'_>>,
+    ) -> bool {
+        let Some(source) = self.candidacies.corrector(&self.core, replicas, slot) else { return true };
+        let Some(epochs) = self.epochs_of(source, slot, told) else { return false };
+        if self.adopt(replicas, slot, epochs, replicas.partitions[slot].shared_end(epochs)) {
+            self.read_again(replicas, slot);
+        }
+        true
+    }
+
+    /// Returns the epochs of `source` if it has just told them, and asks for them otherwise.
+    fn epochs_of<'a>(
+        &mut self,
+        source: HeldSubscription,
+        slot: Slot,
+        told: Option<ToldEpochs<'a>>,
+    ) -> Option<&'a EpochsResponse> {
+        self.core.timers.set(ReplicationTimer::Candidate(slot), self.core.now + REQUEST_RETRY);
+        let epochs = told.filter(|&(from, _)| from == source.id()).map(|(_, epochs)| epochs);
+        if epochs.is_none() {
+            self.core.send_repair(source.id(), RepairMessage::EpochsRequest);
+        }
+        epochs
+    }
+
+    /// Takes `epochs` for the offsets before `end`. Returns whether they contradict the log's own.
+    fn adopt(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse, end: Offset) -> bool {
+        marks::reach(RareBranch::EpochsCompared);
+        let Some(offset) = replicas.partitions[slot].adopt_epochs(epochs, end) else { return false };
+        marks::reach(RareBranch::EpochsAdopted);
+        self.core.log_event(LogLineKind::Reread, format_args!(
+            "{}: the leader epochs in the segments differ from another replica's, from offset {offset} on; checking \
+             the log against those", replicas.named(replicas.partitions[slot].id)
+        ));
+        true
+    }
+
+    fn read_again(&mut self, replicas: &mut Replicas, slot: Slot) {
+        let start = replicas.partitions[slot].log_start();
+        if start < replicas.partitions[slot].log_end() {
+            self.repairs.on_underived(replicas, slot, start);
+        }
+        replicas.storage.on_replica_changed(slot);
+        self.on_replica_changed(replicas, slot);
+    }
+}
