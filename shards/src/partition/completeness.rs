@@ -83,8 +83,13 @@ impl Partition {
         if start <= self.derived_end.unwrap_or(self.ends.log) {
             return;
         }
+        self.forget_derived(start);
+        self.derived_end = self.derived_end.and(Some(start)).filter(|&end| end < self.ends.log);
+    }
+
+    /// Forgets the producers together with their transactions, since a repeat is matched by both (rule R70).
+    pub(super) fn forget_derived(&mut self, start: Offset) {
         self.producers = Producers::default();
         self.ledger.iter_mut().for_each(|ledger| ledger.clear(start));
-        self.derived_end = self.derived_end.and(Some(start)).filter(|&end| end < self.ends.log);
     }
 }

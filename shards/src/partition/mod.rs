@@ -381,6 +381,10 @@ impl Partition {
     pub(crate) fn rewind(&mut self, end: Offset) {
         self.joined = self.joined.filter(|joined| joined.end <= end);
         self.derived_end = self.derived_end.filter(|&derived| derived < end);
+        // What takes the place of committed records may lack their markers.
+        if end <= self.log_start && end < self.high_watermark {
+            self.forget_derived(end);
+        }
         // An empty log has what is removed from the leader that it is about to copy.
         if self.log_start < self.ends.log {
             self.removal.cut(end);

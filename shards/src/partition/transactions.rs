@@ -54,13 +54,9 @@ impl Partition {
         ledger.forget_before(compacted);
     }
 
-    /// Forgets the transactions whose records were deleted.
+    /// Forgets the aborted transactions whose records were deleted. An open one stays, since its marker is yet to come.
     pub(super) fn trim_ledger(&mut self) {
-        match &mut self.ledger {
-            Some(ledger) if self.log_start == self.ends.log => ledger.clear(self.log_start),
-            Some(ledger) => ledger.forget_before(self.log_start),
-            None => {}
-        }
+        self.ledger.iter_mut().for_each(|ledger| ledger.forget_before(self.log_start));
     }
 
     /// Forgets the fencing state (the last transaction marker) of each producer that has been idle for the

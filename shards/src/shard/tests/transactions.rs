@@ -301,6 +301,15 @@ fn a_transaction_outlasts_the_deletion_of_its_first_records() {
 }
 
 #[test]
+fn a_repeat_is_matched_in_a_transaction_whose_records_are_all_deleted() {
+    let mut rig = led(PartitionConfig::default());
+    rig.send(P, 0, "a");
+    rig.delete_before(1);
+    rig.send(P, 0, "a");
+    assert_eq!(rig.replica().log_end(), Offset(1));
+}
+
+#[test]
 fn a_truncated_marker_reopens_its_transaction() {
     for (outcome, expected) in [(Commit, "a b"), (Abort, "b")] {
         let mut cluster = Cluster::new();
