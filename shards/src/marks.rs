@@ -159,8 +159,8 @@ marks! {
     // The simulator aims no faults at the marks from here on. They show that a test reaches its situation.
     /// A stream has records for an in-sync follower, and no flow-control credit.
     CreditRunsOut,
-    /// Recovery closes a damaged last segment, which may hold truncated batches behind its end.
-    DamagedSegmentClosed,
+    /// A truncation closes the segment that it cuts.
+    TruncatedSegmentClosed,
     /// A compaction that began without other replicas is cancelled, because the partition gets some.
     CompactionMeetsNewReplica,
     /// A leader that has lost tombstones truncates at the uncommitted hole where its followers wait.

@@ -538,7 +538,7 @@ impl Checkpointer {
         syncing.todo.clear();
         for (slot, _) in std::mem::take(&mut syncing.open) {
             let Some(log) = core.logs.get_mut(slot) else { continue };
-            log.unsynced = Unsynced { from: log.segments.first().map(|s| s.base), index: true, folder: true };
+            log.unsynced = Unsynced { from: log.segments.first().map(|s| s.base), folder: true };
         }
         self.on_failed(core, agenda);
     }

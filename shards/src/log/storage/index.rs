@@ -3,20 +3,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::log::disk::{DiskOp, FileName, OpNo, SegmentName};
-use crate::log::segment::SegmentMeta;
 use crate::log::segment::index::{
-    INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, Index, IndexBuilder, IndexEntry, IndexSeed, index_header,
+    INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, IndexBuilder, IndexEntry, IndexSeed, index_header,
 };
 
 /// In-memory state of the active segment's index file.
-#[derive(Clone, Debug)]
-pub(super) enum IndexState {
-    /// The index file has not been loaded yet. The file must be loaded before batches are appended to the segment,
-    /// because new index entries continue from the file's last valid entry.
-    Unknown,
-    Known(GrowingIndex),
-}
-
 #[derive(Clone, Debug, Default)]
 pub(super) struct GrowingIndex {
     pub builder: IndexBuilder,
@@ -57,13 +48,4 @@ pub(super) fn put_index(index: &mut GrowingIndex, name: SegmentName) -> Option<F
     }
     index.bytes = position + out.len() as u64;
     Some(FilePut { file: FileName::Index(name), position, parts: vec![out.freeze()] })
-}
-
-impl GrowingIndex {
-    /// Resumes indexing `segment`. `index` holds the entries loaded from the segment's index file.
-    pub fn resume(index: &Index, segment: &SegmentMeta) -> Self {
-        let builder = IndexBuilder::resume(index, segment.max_timestamp_ms);
-        let bytes = if index.entries().is_empty() { 0 } else { index.file_bytes() };
-        Self { builder, bytes, pending: Vec::new() }
-    }
 }

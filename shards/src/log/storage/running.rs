@@ -7,7 +7,6 @@ use super::adoption::MoveMethod;
 use super::applier::Applier;
 use super::core::{StorageCore, StorageShutdown};
 use super::disk_queue::StorageOp;
-use super::index::IndexState;
 use super::log::PendingNote;
 use super::recovery::{RecoveryOutcome, StorageRecovery};
 use super::retention::NewStart;
@@ -511,9 +510,6 @@ impl Storage {
                 return false;
             }
         };
-        if let Some(IndexState::Unknown) = log.segments.active_index() {
-            return mover::begin_load_index(&mut self.core, &mut self.agenda, slot);
-        }
         if self.core.is_running()
             && !self.core.space.has_room_for(log.tail.unmoved_bytes().min(PUT_BYTES_MAX)).partitions
         {

@@ -28,8 +28,6 @@ pub(super) enum LogTask {
     Move(SegmentMove),
     /// The files in the log's folder are being listed.
     List,
-    /// The index of the active segment is being read.
-    LoadIndex,
     /// A segment is being scanned to find the file position at which to truncate it.
     Seek(Box<TruncationScan>),
     /// The log's files are being removed, truncated or synced, for example to apply a truncation or a new log start.
@@ -127,7 +125,6 @@ pub(super) enum FileChangeEffect {
     CompactedSynced,
     /// The partial data from a failed write is now removed, so the log no longer needs that cleanup.
     Cleared,
-    IndexLoaded(GrowingIndex),
     /// A truncation or a new log start is now applied to the files. The fields hold the log's new state.
     NoteApplied {
         lsn: Lsn,
@@ -143,14 +140,9 @@ pub(super) enum FileChangeEffect {
 pub(super) enum ActiveSegmentEffect {
     /// No segment was shortened. The active segment, if it still exists, keeps accepting appends.
     AsBefore,
-    /// The last segment was truncated. The field is its new offset index.
-    ///
-    /// The segment accepts appends again, unless it was created by compaction or by hard-linking a journal file.
-    Cut(GrowingIndex),
-    /// The last segment accepts no appends, because its file is too short and an append would leave a gap.
-    ///
-    /// For example, the log was truncated to 100 and then to 50 before a restart. The segment stays closed between the
-    /// replays of these two truncations.
+    /// The file of the last segment was truncated, and accepts no appends.
+    Cut,
+    /// The last segment was truncated without its file, because that is damaged or shorter already.
     Closed,
 }
 

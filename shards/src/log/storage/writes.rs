@@ -3,7 +3,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::index::{FilePut, GrowingIndex, IndexState, put_index};
+use super::index::{FilePut, GrowingIndex, put_index};
 use super::log::PartitionLog;
 use super::task::SegmentMove;
 use crate::log::disk::{FileName, PUT_PARTS_MAX};
@@ -79,13 +79,13 @@ impl FrameGatherer {
 
 /// Returns the write that appends the active segment's pending index entries. Call it before the segment is rolled.
 pub(super) fn close_index(log: &PartitionLog) -> Option<FilePut> {
-    let IndexState::Known(index) = log.segments.active_index()? else { return None };
+    let index = log.segments.active_index()?;
     let last = log.segments.active()?;
     put_index(&mut index.clone(), log.name(last))
 }
 
 /// Selects the next batches of a log to write to a segment, and prepares the writes. Returns `None` if no batch may be
-/// written yet. The caller must first load the index of the active segment, if the log has such a segment.
+/// written yet.
 pub(super) fn prepare_move(log: &PartitionLog, limits: MoveLimits) -> Option<(SegmentMove, SegmentPuts)> {
     let note = log.notes.front().map(|note| note.lsn);
     let mut batches = log
@@ -102,7 +102,7 @@ pub(super) fn prepare_move(log: &PartitionLog, limits: MoveLimits) -> Option<(Se
     });
     let is_new = growing.is_none();
     let mut index = match (log.segments.active_index(), is_new) {
-        (Some(IndexState::Known(index)), false) => index.clone(),
+        (Some(index), false) => index.clone(),
         _ => GrowingIndex::default(),
     };
     let mut segment = growing.unwrap_or(SegmentMeta {

@@ -327,11 +327,10 @@ impl PartitionLog {
 
     /// Returns the files whose changes may not be durable. `None` stands for the folder.
     pub fn unsynced_files(&self) -> Vec<Option<FileName>> {
-        let Unsynced { from, index, folder } = self.unsynced;
+        let Unsynced { from, folder } = self.unsynced;
         let new = self.segments.iter().rev().take_while(|s| from.is_some_and(|from| s.base >= from));
         let segments = new.filter(|s| !s.is_adopted()).map(|s| FileName::Segment(self.name(s)));
-        let index = self.segments.last().filter(|_| index).map(|last| FileName::Index(self.name(last)));
-        segments.chain(index).map(Some).chain(folder.then_some(None)).collect()
+        segments.map(Some).chain(folder.then_some(None)).collect()
     }
 }
 

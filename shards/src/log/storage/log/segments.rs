@@ -5,7 +5,7 @@ use std::ops::{Deref, Range};
 use crate::ids::Offset;
 use crate::log::disk::SegmentName;
 use crate::log::segment::SegmentMeta;
-use crate::log::storage::index::{GrowingIndex, IndexState};
+use crate::log::storage::index::GrowingIndex;
 use crate::stats::StorageStats;
 
 /// A log's segments, ordered by base offset.
@@ -13,8 +13,9 @@ use crate::stats::StorageStats;
 pub struct Segments {
     list: Vec<SegmentMeta>,
     bytes: u64,
-    /// The index file of the last segment while that is *active*, which means that batches may be appended to it.
-    active: Option<IndexState>,
+    /// The index file of the last segment while that is *active*, which means that batches may be appended to it. Only
+    /// the process that has begun a segment appends to it, and only until a truncation (rule R62).
+    active: Option<GrowingIndex>,
 }
 
 impl Deref for Segments {
@@ -43,18 +44,18 @@ impl Segments {
         self.active.as_ref().and(self.last())
     }
 
-    pub fn active_index(&self) -> Option<&IndexState> {
+    pub fn active_index(&self) -> Option<&GrowingIndex> {
         self.active.as_ref()
     }
 
     /// Lets batches be appended to the last segment, unless it was compacted or adopted.
-    pub fn open_last(&mut self, index: IndexState) {
+    pub fn open_last(&mut self, index: GrowingIndex) {
         self.active = self.last().filter(|last| last.generation == 0).map(|_| index);
     }
 
     /// Has no effect if the segment was closed meanwhile.
     pub fn set_index(&mut self, index: GrowingIndex) {
-        self.active = self.active.as_ref().map(|_| IndexState::Known(index));
+        self.active = self.active.as_ref().map(|_| index);
     }
 
     pub fn close_last(&mut self) {
@@ -82,8 +83,6 @@ pub(super) fn bytes_of(segments: &[SegmentMeta]) -> u64 {
 pub struct Unsynced {
     /// Base offset of the first segment that may have unsynced bytes.
     pub from: Option<Offset>,
-    /// Whether the index file of the active segment was truncated.
-    pub index: bool,
     /// Whether files were created or removed.
     pub folder: bool,
 }

@@ -15,7 +15,7 @@ use super::backlog::Backlog;
 use super::core::StorageCore;
 use super::damage::Damages;
 use super::disk_queue::{RecycleStep, StorageOp};
-use super::index::{FilePut, GrowingIndex, IndexState};
+use super::index::FilePut;
 use super::log::{PendingNote, StrayFiles};
 use super::recycling::Recycler;
 use super::scrub::Scrubber;
@@ -26,8 +26,7 @@ use super::writes::{MoveLimits, prepare_move};
 use crate::ids::Offset;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName};
 use crate::log::segment::SegmentMeta;
-use crate::log::segment::format::SEGMENT_HEADER_BYTES;
-use crate::log::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES, Index};
+use crate::log::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES};
 use crate::log::{FatalReason, Note, Slot};
 
 #[derive(Debug, Default)]
@@ -266,37 +265,9 @@ impl Mover {
         result: Result<Bytes, DiskError>,
     ) {
         match task_mut(core, slot) {
-            LogTask::LoadIndex => self.on_index_loaded(core, agenda, slot, result),
             LogTask::Seek(seek) if !seek.is_index_loaded => truncation::on_seek_index(core, slot, result),
             LogTask::Seek(_) => self.on_seek_window(core, agenda, damages, slot, result),
             other => unreachable!("nothing is read for {other:?}"),
-        }
-    }
-
-    fn on_index_loaded(
-        &mut self,
-        core: &mut StorageCore,
-        agenda: &mut Agenda,
-        slot: Slot,
-        result: Result<Bytes, DiskError>,
-    ) {
-        let _ = agenda.moves.take_task(core, slot);
-        let log = core.logs.get(slot).expect("a log with work is kept");
-        let segment = *log.segments.last().expect("a segment grows");
-        let name = log.name(&segment);
-        let bytes = result.unwrap_or_default();
-        let loaded = Index::load(&name, &bytes, segment.bytes);
-        let mut growing = GrowingIndex::resume(&loaded.index, &segment);
-        growing.bytes = loaded.good_bytes;
-        // The rest of the index file refers to a part of the segment that was
-        // truncated. It is removed, because it would mislead later searches.
-        let mut todo = VecDeque::new();
-        if bytes.len() as u64 > loaded.good_bytes {
-            todo.push_back(FileChange::Cut(FileName::Index(name), loaded.good_bytes));
-            core.reader.forget(name);
-        }
-        if self.change_files(core, agenda, slot, &[], todo, FileChangeEffect::IndexLoaded(growing)) {
-            agenda.requeue_if_pending(core, slot);
         }
     }
 
@@ -370,25 +341,6 @@ pub(super) fn begin_move(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot
     }
 }
 
-/// Starts loading the active segment's index. Returns `true` if the index is known to be empty and is ready at
-/// once, or `false` if a disk read was issued.
-pub(super) fn begin_load_index(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot) -> bool {
-    let is_clean = core.is_clean_start;
-    let log = core.logs.get_mut(slot).expect("the caller found it");
-    let segment = *log.segments.last().expect("a segment grows");
-    let has_entries = segment.bytes > SEGMENT_HEADER_BYTES as u64 + INTERVAL_BYTES;
-    if is_clean && log.stray_files == StrayFiles::AsLeft && !has_entries {
-        let index = GrowingIndex::resume(&Default::default(), &segment);
-        log.segments.set_index(index);
-        return true;
-    }
-    let file = FileName::Index(log.name(&segment));
-    agenda.moves.set_task(core, slot, LogTask::LoadIndex);
-    let len = index_bytes_max(&segment);
-    core.issue(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
-    false
-}
-
 fn task_mut(core: &mut StorageCore, slot: Slot) -> &mut LogTask {
     let log = core.logs.get_mut(slot).expect("a log with work is kept");
     log.work.task.as_deref_mut().expect("an operation belongs to a piece of work")
@@ -438,7 +390,7 @@ pub(super) fn on_put(
     let count = log.segments.len();
     log.segments.splice(&mut core.counts, count - usize::from(!work.is_new)..count, &[work.segment]);
     if work.is_new {
-        log.segments.open_last(IndexState::Known(work.index));
+        log.segments.open_last(work.index);
         log.unsynced.folder = true;
     } else {
         log.segments.set_index(work.index);
@@ -465,7 +417,6 @@ pub(super) fn on_put(
 
 /// Updates the log's in-memory state after a set of file operations has completed. `then` describes the update.
 fn apply_effect(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, then: FileChangeEffect) {
-    let is_clean = core.is_clean_start;
     if let FileChangeEffect::NoteApplied { segments, .. } = &then {
         notify_reader(core, slot, segments);
     }
@@ -480,11 +431,6 @@ fn apply_effect(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, then: F
             agenda.moves.search_folder(slot);
         }
         FileChangeEffect::Cleared => log.work.leftover = None,
-        FileChangeEffect::IndexLoaded(index) => {
-            log.segments.set_index(index);
-            // After a crash, the previous content of the file may come back, unless the file is synced.
-            log.unsynced.index |= !is_clean;
-        }
         FileChangeEffect::NoteApplied { lsn, segments, start, end, grows } => {
             let noticed = log.notes.pop_front().expect("the note waits until it takes effect");
             assert_eq!(noticed.lsn, lsn, "notes take effect in order");
@@ -501,11 +447,10 @@ fn apply_effect(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, then: F
             match grows {
                 ActiveSegmentEffect::AsBefore => {}
                 ActiveSegmentEffect::Closed => log.segments.close_last(),
-                ActiveSegmentEffect::Cut(index) => {
+                ActiveSegmentEffect::Cut => {
                     let cut = *log.segments.last().expect("the segment that was cut is there");
-                    log.segments.open_last(IndexState::Known(index));
+                    log.segments.close_last();
                     log.unsynced.folder |= cut.is_adopted();
-                    log.unsynced.index = true;
                     log.unsynced.add(&cut);
                 }
             }

@@ -14,7 +14,6 @@ use crate::log::storage::agenda::Agenda;
 use crate::log::storage::core::StorageCore;
 use crate::log::storage::damage::Damages;
 use crate::log::storage::disk_queue::StorageOp;
-use crate::log::storage::index::GrowingIndex;
 use crate::log::storage::task::{
     ActiveSegmentEffect, FileChange, FileChangeEffect, LogTask, SEEK_BYTES, TruncationScan,
 };
@@ -151,15 +150,16 @@ impl Mover {
             CutPoint::Found(position, segment_end) => {
                 (cut.bytes, cut.end) = (position, segment_end);
                 index.truncate(position);
-                let growing = GrowingIndex::resume(&index, cut);
+                let index_bytes = if index.entries().is_empty() { 0 } else { index.file_bytes() };
                 if name.is_adopted() {
                     todo.push_back(FileChange::MarkEnd(SegmentName { base: segment_end, ..name }));
                 } else {
                     todo.push_back(FileChange::Cut(FileName::Segment(name), position));
-                    todo.push_back(FileChange::Cut(FileName::Index(name), growing.bytes));
+                    todo.push_back(FileChange::Cut(FileName::Index(name), index_bytes));
                 }
                 core.reader.cut(name, position);
-                grows = ActiveSegmentEffect::Cut(growing);
+                marks::reach(RareBranch::TruncatedSegmentClosed);
+                grows = ActiveSegmentEffect::Cut;
             }
             CutPoint::PastFileEnd(_) if is_taken_whole => kept = at,
             CutPoint::PastFileEnd(position) => {

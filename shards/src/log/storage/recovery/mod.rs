@@ -29,7 +29,6 @@ use super::applier::Applier;
 use super::core::StorageCore;
 use super::disk_queue::StorageOp;
 use super::handoff::LogHandoffs;
-use super::index::IndexState;
 use super::log::{CompactionProgress, PartitionLog, Segments, StrayFiles, TailBatch};
 use super::scrub::Scrubber;
 use super::{RecoverySource, RepairEvent, StorageEvent, StorageReport};
@@ -346,13 +345,6 @@ impl StorageRecovery {
         log.moved.end = state.end;
         log.compaction = CompactionProgress::restored(state.cleaned);
         log.segments = Segments::new(std::mem::take(&mut state.segments));
-        // A damaged segment may hold truncated batches behind its end.
-        let damaged_to = damage.as_ref().and_then(|damage| damage.holes.last()).map(|hole| hole.end);
-        match log.segments.last().filter(|last| !is_rebuilt && last.generation == 0) {
-            Some(last) if damaged_to < Some(last.base) => log.segments.open_last(IndexState::Unknown),
-            Some(_) => marks::reach(RareBranch::DamagedSegmentClosed),
-            None => {}
-        }
         log.is_rebuilt = (is_rebuilt && applier.core.is_repair_enabled)
             || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));
         log.stray_files = if is_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };

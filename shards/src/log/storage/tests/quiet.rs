@@ -71,7 +71,10 @@ fn the_maximum_lag_holds_without_a_later_write_and_across_a_restart() {
                 rig.recover();
             }
             pass(&mut rig, 19);
-            assert!(offsets(&mut rig).contains(&(2 * round)), "the segment is still open");
+            assert!(
+                restarts || offsets(&mut rig).contains(&(2 * round)),
+                "only a restart closes the segment"
+            );
             pass(&mut rig, 1);
             assert_eq!(offsets(&mut rig), [2 * round + 1], "restarts: {restarts}");
         }
