@@ -173,6 +173,10 @@ impl ShardReplication {
         let resigned =
             self.candidacies.resign_to_truncate(&mut self.core, &self.leading, replicas, slot, hole);
         let Some(assignment) = resigned else { return false };
+        assert!(
+            replicas.partitions[slot].high_watermark() <= hole,
+            "R43: only uncommitted records are truncated"
+        );
         self.go_offline(replicas, slot, assignment);
         cut(&self.core, replicas, slot, hole)
     }

@@ -141,6 +141,8 @@ impl ShardReplication {
                 self.begin_to_lead(replicas, slot);
             }
             AssignmentEffect::LeadingAnew => {
+                let has_read_all = replicas.partitions[slot].derived_end().is_none();
+                assert!(has_read_all || !self.core.peers.compare_logs(), "R41: a leader knows its producers");
                 replicas.change_trust(slot, TrustTransition::Won);
                 self.following.unfollow(&mut self.core, &mut self.repairs, slot);
                 replicas.refuse_waiters(slot);

@@ -223,8 +223,9 @@ impl Repairs {
         slot: Slot,
         suppliers: Suppliers<'_>,
     ) -> Option<RepairProgress> {
-        // In recovery the log end is not known yet. The replica's first assignment wakes the repair.
-        let may_run = replicas.storage.is_running() && !replicas.is_stopping;
+        // In recovery the log end is not known yet, and before the first assignment no read is checked against the epochs
+        // (rule R62). That assignment wakes the repair.
+        let may_run = replicas.storage.is_running() && replicas.topics.is_some() && !replicas.is_stopping;
         let partition = replicas.partitions.get(slot).filter(|_| may_run)?;
         let is_best = suppliers.candidacies.is_best(slot);
         let source = match suppliers.leader {
