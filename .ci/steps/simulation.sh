@@ -22,7 +22,7 @@ patches() {
 planted() {
   case $1 in
     storage) set -- log raft regions damage forgetting aimed space ;;
-    replication) set -- cluster quorum users metadata balancing ;;
+    replication) set -- small cluster quorum users metadata balancing ;;
     clients) set -- producers groups transactions handles ;;
     applications) set -- services queues bucket mirror ;;
   esac
@@ -38,6 +38,11 @@ survived() {
 renew() {
   RENEW_SEEDS=1 cargo test --locked --workspace --test scenarios
   tests/planted/run.py --renew
+}
+
+# Every script of up to three verbs, in each small world. `cargo test --workspace` runs the shorter ones.
+complete_search() {
+  cargo run --locked --profile search -p highwater-sim -- small --depth 3
 }
 
 search() {

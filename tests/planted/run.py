@@ -15,7 +15,8 @@ The first line of a patch begins with what is expected of the bug, in one or mor
 
 The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them, and the
 name of a test stands for the seed. The world `power` is for bugs in the real driver: a node must lose what it has acknowledged
-in a case of tests/live/clients/faults/power_cuts.py, whose name stands for the seed. That world needs root.
+in a case of tests/live/clients/faults/power_cuts.py, whose name stands for the seed. That world needs root. The world
+`small` is the complete search, and the name of a small world stands for the seed.
 
 Each patch must apply alone, and also after the patches that precede it in the alphabet.
 """
@@ -37,7 +38,7 @@ ROOT = HERE.parents[1]
 SEEDS = HERE / "seeds.txt"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 PATCHES = {patch.stem: patch for patch in sorted(HERE.glob("*.patch"))}
-RULES, POWER = "rules", "power"
+RULES, POWER, SMALL = "rules", "power", "small"
 # The simulator's arguments for each world, and the number of seeds after which a search gives up.
 WORLDS = {
     "log": ("--node log", 1000),
@@ -70,8 +71,8 @@ def cases(verdict):
     for name, patch in PATCHES.items():
         stated = re.findall(r"(?:^|(?<=\. ))(world|survived)(?: with (\w+))?: ([a-z]+)\.", patch.read_text().partition("\n")[0])
         for said, other, world in stated or [("world", "", "log")]:
-            if world not in (RULES, POWER, *WORLDS):
-                sys.exit(f"{patch.name} names the world {world}; there are: {', '.join([RULES, POWER, *WORLDS])}")
+            if world not in (RULES, POWER, SMALL, *WORLDS):
+                sys.exit(f"{patch.name} names the world {world}; there are: {', '.join([RULES, POWER, SMALL, *WORLDS])}")
             if said == verdict:
                 yield Case(f"{name},{other}" if other else name, world)
 
@@ -122,7 +123,7 @@ class Build:
         with tempfile.TemporaryDirectory() as work:
             lay_source(patched_index(Path(work)), Path(work) / "source", self.source)
         self.variables = os.environ | {"CARGO_TARGET_DIR": str(built), "PLANTED": ""}
-        if worlds & set(WORLDS):
+        if worlds & {SMALL, *WORLDS}:
             self.cargo("build", "--package=highwater-sim")
         if POWER in worlds:
             self.cargo("build", "--package=highwater", "--bin=highwater", profile="dev")
@@ -149,6 +150,9 @@ class Build:
             command = [self.clients / "bin/python", script, self.node, seed or "ext4/uring/1"]
             # Any other failure is not the effect of a missing flush.
             named = r"(?m)^FAILED  (\S+): lost "
+        elif case.world == SMALL:
+            command = [self.simulator, "small", "--jobs", "1", *(["--worlds", seed] if seed else [])]
+            named = r"run it again: .* --worlds (\S+)"
         else:
             words, count = WORLDS[case.world]
             command = [self.simulator, *words.split(), "--jobs", "1", *(["--seed", seed] if seed else ["--count", str(count)])]
@@ -160,7 +164,7 @@ class Build:
         found = re.search(named, done.stdout)
         if not found:
             raise ChildProcessError(f"the program ended with status {done.returncode}: {done.stdout[-300:]}")
-        why = re.search(r"(?m)^FAILED (?:seed \d+| \S+): (.*)|(panicked at .*)", done.stdout)
+        why = re.search(r"(?m)^FAILED (?:seed \d+|\d+ scripts like this| \S+): (.*)|(panicked at .*)", done.stdout)
         return Failure(found[1], (why[1] or why[2])[:140] if why else "")
 
 
@@ -185,7 +189,7 @@ def survive(build, case, _):
 def read_seeds():
     seeds = {}
     for number, line in enumerate(SEEDS.read_text().splitlines(), 1):
-        if kept := re.fullmatch(rf"(\S+) ({RULES}|{POWER}) (\S+)|(\S+) (\w+) (\d+)", line.strip()):
+        if kept := re.fullmatch(rf"(\S+) ({RULES}|{POWER}|{SMALL}) (\S+)|(\S+) (\w+) (\d+)", line.strip()):
             bugs, world, seed = filter(None, kept.groups())
             seeds[Case(bugs, world)] = seed
         elif line.strip():
@@ -206,7 +210,7 @@ def parse_options():
     parser.add_argument("--survived", action="store_true", help="check the bugs that must be survived instead, on all seeds")
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="bugs at a time (default: all cores)")
     options = parser.parse_args()
-    if unknown := set(options.names) - {RULES, POWER, *WORLDS, *PATCHES}:
+    if unknown := set(options.names) - {RULES, POWER, SMALL, *WORLDS, *PATCHES}:
         parser.error(f"no world or patch is called {', '.join(sorted(unknown))}")
     if options.jobs < 1:
         parser.error("--jobs takes 1 or more")

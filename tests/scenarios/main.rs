@@ -19,6 +19,7 @@ mod raft_sabotage;
 mod rafts;
 mod seeds;
 mod shrinking;
+mod small;
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicUsize, Ordering};

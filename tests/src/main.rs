@@ -319,6 +319,16 @@ thread_local! {
     static RUNNING: Cell<Option<SimRun>> = const { Cell::new(None) };
 }
 
+/// Prints what the nodes log, between the events.
+fn print_logs() {
+    tracing_subscriber::fmt()
+        .without_time()
+        .with_target(false)
+        .with_ansi(false)
+        .with_max_level(tracing::Level::DEBUG)
+        .init();
+}
+
 fn main() -> ExitCode {
     if std::env::args().nth(1).is_some_and(|word| word == "small") {
         return small_main::main();
@@ -327,6 +337,9 @@ fn main() -> ExitCode {
         Ok(args) => args,
         Err(e) => return args::refuse(&e, &usage()),
     };
+    if args.trace {
+        print_logs();
+    }
     // A panic in the code under test ends the process immediately, so the hook prints the seed first.
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

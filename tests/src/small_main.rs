@@ -53,6 +53,9 @@ pub fn main() -> ExitCode {
         Ok(args) => args,
         Err(error) => return args::refuse(&error, USAGE),
     };
+    if args.script.is_some() {
+        super::print_logs();
+    }
     let has_passed = match &args.script {
         Some(script) => args.worlds.iter().all(|world| {
             println!("{world}");

@@ -29,6 +29,7 @@ pub mod placement;
 pub mod progress;
 pub mod queues;
 pub mod revisions;
+mod rules;
 pub mod shard_views;
 pub mod single_node;
 pub mod space;
@@ -49,7 +50,7 @@ pub const ONE_PROCESS: &str = "one process";
 
 /// A broken invariant.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{checker}: {what}")]
+#[error("{checker}: {what}{}", rules::guarded_by(checker))]
 pub struct Violation {
     /// Name of the checker, with the number of its invariant if it has one, such as `I1 acked`.
     pub checker: &'static str,
