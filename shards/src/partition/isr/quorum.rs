@@ -50,7 +50,9 @@ impl InSync {
 
     /// Whether the controller waits for a proposal, even of the same ISR, to empty the ELR or to count on more copies.
     pub(in super::super) fn owes_confirmation(&self, quorum: &Quorum, isr_min: u32) -> bool {
-        !quorum.is_confirmed() && (quorum.wanted.is_none() || self.has_quorum(isr_min))
+        // An ISR that is too small would become the only holder. That costs nothing only if all holders are assured.
+        let are_all_assured = quorum.wanted.is_none() && quorum.assured >= self.len() + quorum.elr.len();
+        !quorum.is_confirmed() && (are_all_assured || self.has_quorum(isr_min))
     }
 
     /// Returns those members of the ISR with a stalled disk that have flushed less than the leader. Returns none if the

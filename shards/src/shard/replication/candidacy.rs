@@ -531,8 +531,11 @@ impl Candidacies {
         {
             return Decision::Unconfirmed(best);
         }
-        let copies = !may_lead
-            || (partition.quorum.is_some() && !is_rebuilt && candidate_wait != CandidateWait::Ended);
+        // A replica that is no holder may not have flushed the committed records. It replaces only a log that lacks some.
+        let may_replace = voters.iter().any(|voter| voter.node == best.node && voter.is_eligible)
+            || election::lacks_committed(&replicas.log_info(slot), &best.position());
+        let prefers_copy = partition.quorum.is_some() || (!may_replace && core.peers.all_support_veto());
+        let copies = !may_lead || (prefers_copy && !is_rebuilt && candidate_wait != CandidateWait::Ended);
         if (copies && candidate.tail.ask(core, replicas, slot, &mut candidate.answers, best))
             || !core.peers.is_running(best.node)
         {

@@ -255,3 +255,16 @@ fn a_successor_whose_source_falls_silent_waits_for_another() {
     world.pass(2 * WAIT);
     assert_eq!(world.consume().unwrap(), world.written);
 }
+
+#[test]
+fn on_the_way_back_to_the_whole_isr_a_leader_does_not_make_itself_the_only_holder() {
+    let mut world = by_quorum(2);
+    world.crash(&[B, C]);
+    world.by_quorum = false;
+    let quorum = Quorum::new(None, 2, vec![B, C]);
+    world.direct(A, ShardCommand::Quorums(vec![(partition(0), quorum)]));
+    world.publish();
+    let before = world.state.partition_epoch;
+    world.pass(SECOND);
+    assert_eq!(world.state.partition_epoch, before, "it has confirmed an ISR of one");
+}
