@@ -214,7 +214,7 @@ pub struct DamagedReplica {
     pub partition: PartitionId,
     /// The first ranges of offsets that cannot be read. An empty range is damage to a file that costs no record.
     pub holes: Vec<Range<Offset>>,
-    /// The offset from which records may have been lost with a part of the journal.
+    /// The offset from which records may have been lost with a part of the journal, or with the checkpoint.
     pub lost_from: Option<Offset>,
     /// What the replica does about it.
     pub state: RepairState,

@@ -32,9 +32,9 @@ impl<I: Iterator<Item = String>> ArgReader<I> {
         number(&self.value()?)
     }
 
-    /// Returns an error which says that the last option is unknown.
+    /// Returns an error which says that the last option is unknown. For `--help` it is empty.
     pub fn unknown<T>(&self) -> Result<T, String> {
-        Err(format!("{} is unknown", self.word))
+        Err(if self.word == "--help" { String::new() } else { format!("{} is unknown", self.word) })
     }
 }
 
@@ -44,6 +44,10 @@ pub fn number<N: FromStr>(text: &str) -> Result<N, String> {
 
 /// Prints the error and the usage. Returns the exit status for wrong arguments.
 pub fn refuse(error: &str, usage: &str) -> ExitCode {
+    if error.is_empty() {
+        println!("{usage}");
+        return ExitCode::SUCCESS;
+    }
     eprintln!("{error}\n\n{usage}");
     ExitCode::from(2)
 }

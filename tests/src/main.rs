@@ -198,6 +198,9 @@ fn parse() -> Result<SimArgs, String> {
                 let range = words.value()?;
                 let (a, b) = range.split_once("..").ok_or("--seeds wants A..B")?;
                 (args.first, args.end) = (number(a)?, number(b)?);
+                if args.end <= args.first {
+                    return Err(format!("{range} has no seeds"));
+                }
             }
             "--count" => count = Some(words.number::<u64>()?),
             "--seconds" => args.at_least = Duration::from_secs(words.number()?),

@@ -15,6 +15,8 @@ highwater-sim small: runs every script of faults up to a depth, on three nodes w
   --worlds TEXT  only the worlds whose names contain this, such as forked/ or quorum,fsync
   --script TEXT  only this script, with the state after each verb
   --jobs N       so many worlds at a time (default: all cores)
+
+The prepared states and the verbs are explained in tests/src/small/script.rs.
 ";
 
 struct SmallArgs {
@@ -51,7 +53,9 @@ fn words(script: &[Verb]) -> String {
 pub fn main() -> ExitCode {
     let args = match parse() {
         Ok(args) => args,
-        Err(error) => return args::refuse(&error, USAGE),
+        Err(error) => {
+            return args::refuse(&error, &format!("{USAGE}The verbs: {}", words(&Verb::searched())));
+        }
     };
     if args.script.is_some() {
         super::print_logs();
@@ -59,7 +63,13 @@ pub fn main() -> ExitCode {
     let has_passed = match &args.script {
         Some(script) => args.worlds.iter().all(|world| {
             println!("{world}");
-            world.run(script, true).inspect_err(|violation| println!("FAILED {violation}")).is_ok()
+            let verdict = world.run(script);
+            match &verdict {
+                Ok(true) => println!("The script keeps the laws."),
+                Ok(false) => println!("The faults are beyond the budget, so nothing is promised."),
+                Err(violation) => println!("FAILED {violation}"),
+            }
+            verdict.is_ok()
         }),
         None => search(&args),
     };
@@ -85,7 +95,7 @@ fn search(args: &SmallArgs) -> bool {
     println!("The verbs: {}", words(&Verb::searched()));
     println!(
         "{} worlds to a depth of {}: {} scripts, {} states, {} beyond the budget, {failed} failed, in {:.0?}",
-        all.len(),
+        all.iter().filter(|it| it.states > 0 || !it.failures.is_empty()).count(),
         args.depth,
         sum(|it| it.scripts),
         sum(|it| it.states),

@@ -15,7 +15,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::cluster::SmallCluster;
 use self::script::{PREPARED, Prepared, Settings, Verb};
-use crate::checkers::{CheckResult, Violation, broken};
+use crate::checkers::{Violation, broken};
 
 /// A prepared state under some settings.
 #[derive(Clone, Copy, Debug)]
@@ -131,12 +131,17 @@ impl SmallWorld {
         coverage
     }
 
-    /// Runs one script. With `prints`, it prints the state after each verb.
-    pub fn run(self, script: &[Verb], prints: bool) -> CheckResult {
-        let mut cluster = SmallCluster::founded(self, prints)?;
+    /// Runs one script, and prints the state after each verb. Returns whether its faults are within the budget.
+    pub fn run(self, script: &[Verb]) -> Result<bool, Violation> {
+        let mut cluster = SmallCluster::founded(self, true)?;
         let prepared = Verb::parse_all(self.prepared.script).expect("a prepared state has valid verbs");
-        prepared.iter().chain(script).try_for_each(|&verb| cluster.apply(verb))?;
-        cluster.finish()
+        prepared.iter().try_for_each(|&verb| cluster.apply(verb))?;
+        println!("The state is prepared, and the script begins.");
+        script.iter().try_for_each(|&verb| cluster.apply(verb))?;
+        match cluster.finish() {
+            _ if cluster.laws.is_beyond_budget => Ok(false),
+            result => result.map(|()| true),
+        }
     }
 }
 

@@ -103,6 +103,8 @@ impl SmallCluster {
             self.settle()?;
             self.fence_absent();
             self.pass(STEP)?;
+        } else if self.prints {
+            println!("{verb} cannot happen now, and is skipped.");
         }
         let holds_flushes = |fault: &Fault| matches!(fault, Fault::SlowDisk | Fault::FullJournal);
         if !self.nodes.iter().flat_map(|node| &node.faults).any(holds_flushes) {

@@ -232,6 +232,13 @@ impl Candidacies {
             || (!has_won && (must_ask || is_doubted || pending_veto.is_some()));
         if must_compare && !self.all.contains_key(&slot) {
             self.begin(core, slot, assignment.partition, pending_veto);
+            if own.trust.is_rebuilt() && assignment.replicas.len() > 1 {
+                core.log_event(LogLineKind::Rebuilt, format_args!(
+                    "{}: this log has lost its checkpoint, so it waits without a limit for the replicas that should have \
+                     all committed records; start the nodes that `highwater cluster status` names",
+                    replicas.named(assignment.partition)
+                ));
+            }
         }
         let candidate = self.all.get_mut(&slot);
         let is_candidate = candidate.is_some();
@@ -564,8 +571,10 @@ impl Candidacies {
         let before = self.all.get_mut(&slot).expect("it stands").handover.replace(handover);
         assert!(before.is_none(), "a candidate names one successor in a partition epoch");
         let (name, end) = (replicas.named(partition), replicas.partitions[slot].log_end());
+        let rebuilt =
+            if replicas.partitions[slot].trust.is_rebuilt() { " and has lost its checkpoint" } else { "" };
         core.log_event(LogLineKind::Compared, format_args!(
-            "{name}: passing the lead to node {}, whose log ends at {} and is better than this one, which ends at {end}",
+            "{name}: passing the lead to node {}, whose log ends at {} and is better than this one, which ends at {end}{rebuilt}",
             to.node, to.asked.offset
         ));
         hand_over(core, slot, handover);

@@ -41,12 +41,15 @@ impl Repairs {
         let mut stats = RepairStats { checks_left, scrubbed_bytes, ..self.counts.clone() };
         let candidates = candidacies.slots();
         let mut slots: Vec<Slot> = replicas.storage.damaged().chain(self.all.keys().copied()).collect();
+        let is_rebuilt = |slot: &Slot| replicas.partitions[*slot].trust.is_rebuilt();
+        slots.extend(replicas.partitions.taken().filter(is_rebuilt));
         slots.extend(&candidates);
         slots.sort_unstable();
         slots.dedup();
         slots.retain(|&slot| replicas.partitions.get(slot).is_some());
         let is_damaged = |slot: &Slot| {
             replicas.storage.damage(*slot).is_some()
+                || is_rebuilt(slot)
                 || self.all.contains_key(slot)
                 || replicas.is_unrepairable(*slot)
         };
@@ -95,10 +98,11 @@ fn describe(
         true => vec![partition.node],
         false => candidacies.others(slot).filter(|node| !is_heard(node)).chain(leader).collect(),
     };
+    let may_lack_end = partition.trust.is_rebuilt() || damage.is_some_and(|damage| damage.is_tail_suspect);
     DamagedReplica {
         partition: partition.id,
         holes: damage.iter().flat_map(|damage| &damage.holes).take(HOLES_LISTED_MAX).cloned().collect(),
-        lost_from: damage.is_some_and(|damage| damage.is_tail_suspect).then(|| partition.log_end()),
+        lost_from: may_lack_end.then(|| partition.log_end()),
         state,
         waits_for,
     }
