@@ -58,6 +58,7 @@ const PACKAGES: [Package; 2] = [
             ("tier", Pure(0)),
             ("observation", Pure(0)),
             ("transaction", Pure(0)),
+            ("trust", Pure(0)),
             ("partition", Pure(1)),
             ("log", Pure(1)),
             ("host", Pure(1)),

@@ -56,3 +56,4 @@ pub mod tier;
 pub mod time;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod transaction;
+mod trust;

@@ -160,21 +160,23 @@ fn a_repair_waits_only_for_the_disk_of_its_segment_and_says_so() {
 fn an_index_that_is_ahead_of_its_segment_is_no_damage() {
     let home = Home::new("index-ahead").small_journal();
     let bytes = batch(1_700_000_000_000, Producer::NOBODY, &[(None, Some(&[7; 100_000]))]);
-    let write_and_stop = |node: Node| {
+    let write_and_stop = |batches| {
+        let node = home.start();
         let mut conn = Conn::open(node.client).unwrap();
-        (0..20).for_each(|_| assert_eq!(conn.produce("t", 0, &bytes).unwrap().0, NONE));
+        (0..batches).for_each(|_| assert_eq!(conn.produce("t", 0, &bytes).unwrap().0, NONE));
         assert!(node.stop().success());
     };
-    let (node, earlier) = (home.start(), home.root.join("earlier"));
+    let (node, empty) = (home.start(), home.root.join("empty"));
     Conn::open(node.client).unwrap().create_topic("t", 1, &[("retention.ms", "-1")]);
-    write_and_stop(node);
-    run(Command::new("cp").arg("-a").args([&home.data, &earlier])).unwrap();
-    write_and_stop(home.start());
+    assert!(node.stop().success());
+    run(Command::new("cp").arg("-a").args([&home.data, &empty])).unwrap();
+    write_and_stop(40);
     let is_index = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "index");
     let index = files_of_logs(&home).find(is_index).unwrap();
     let mut entries = fs::read(&index).unwrap();
     fs::remove_dir_all(&home.data).unwrap();
-    fs::rename(earlier, &home.data).unwrap();
+    fs::rename(empty, &home.data).unwrap();
+    write_and_stop(20);
     assert!(entries.len() > fs::read(&index).unwrap().len());
     for is_damaged in [false, true] {
         entries[100] ^= u8::from(is_damaged);

@@ -5,9 +5,9 @@
 //! them, and neither can a replica itself: a journal that lost its end looks like one whose last write was torn. One
 //! damaged node is outvoted as soon as two of them have answered.
 
-use super::trust::Privilege;
 use crate::ids::{LeaderEpoch, NodeId, Offset};
 use crate::stream::ReplicaLogInfo;
+use crate::trust::Privilege;
 
 /// One replica of the partition, as the elected one sees it.
 #[derive(Clone, Copy, Debug)]
@@ -206,7 +206,7 @@ fn has_all_records_of(log: &ReplicaLogInfo, other: &ReplicaLogInfo) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::partition::trust::{Doubt, ReplicaTrust};
+    use crate::trust::{Doubt, ReplicaTrust};
 
     fn log(joined: u32, log_end: u64) -> ReplicaLogInfo {
         let epoch = Some(LeaderEpoch(joined));

@@ -4,10 +4,10 @@
 use super::Partition;
 use super::epochs::EpochCache;
 use super::follower::Truncation;
-use super::trust::Privilege;
 use crate::batch::BatchHeader;
 use crate::ids::{LeaderEpoch, Offset};
 use crate::stream::EpochsResponse;
+use crate::trust::Privilege;
 
 /// The most epochs that a replica tells another. These are the newest.
 const EPOCHS_SENT_MAX: usize = 4096;

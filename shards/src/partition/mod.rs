@@ -22,7 +22,6 @@ pub mod producers;
 pub(crate) mod repair;
 mod tombstone_removal;
 mod transactions;
-pub(crate) mod trust;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod waiters;
 
@@ -39,6 +38,7 @@ use crate::stream::Handle;
 use crate::tier::TieredRange;
 use crate::time::Instant;
 use crate::transaction::ledger::Ledger;
+use crate::trust::ReplicaTrust;
 
 use epochs::EpochCache;
 use follower::Follower;
@@ -88,7 +88,7 @@ pub struct Partition {
     /// Whether the partition has other replicas, and all of them say how complete their logs are.
     pub(crate) compares: bool,
     /// Changed only by `Replicas::change_trust`, which tells the storage.
-    pub(crate) trust: trust::ReplicaTrust,
+    pub(crate) trust: ReplicaTrust,
     pub(crate) repairability: repair::Repairability,
     /// What the metadata says of a veto in the leader epoch of the latest assignment.
     pub(crate) veto: Option<Veto>,
@@ -197,7 +197,7 @@ impl Partition {
             has_other_replicas: false,
             joined: None,
             compares: false,
-            trust: trust::ReplicaTrust::default(),
+            trust: ReplicaTrust::default(),
             repairability: repair::Repairability::default(),
             veto: None,
             quorum: None,

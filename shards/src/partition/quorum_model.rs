@@ -308,7 +308,7 @@ impl<const N: usize> State<N> {
                 },
                 last_epoch,
                 log_end: Offset(record.is_some().into()),
-                trust: super::trust::ReplicaTrust::Proven,
+                trust: crate::trust::ReplicaTrust::Proven,
                 ..ReplicaLogInfo::default()
             };
             ElectionReplica {

@@ -32,7 +32,7 @@ use super::decode::FrameCursor;
 use super::{Encoder, Handle, Message, StreamError};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::mail::EpochEnd;
-use crate::partition::trust::{Doubt, Privilege, ReplicaTrust};
+use crate::trust::{Doubt, Privilege, ReplicaTrust};
 
 /// An offset that no log reaches, and whose last byte is free.
 const ANY_OFFSET: u64 = 1 << 62;

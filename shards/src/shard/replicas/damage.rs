@@ -9,8 +9,8 @@ use crate::log::{Mark, Slot};
 use crate::mail::PartitionError;
 use crate::partition::Partition;
 use crate::partition::join::Join;
-use crate::partition::trust::{Doubt, Privilege, TrustTransition};
 use crate::stream::ReplicaLogInfo;
+use crate::trust::{Doubt, Privilege, TrustTransition};
 
 impl ReplicaCore {
     /// Describes the replica's log for a comparison.

@@ -5,7 +5,7 @@ use crate::batch::BatchHeader;
 use crate::ids::Offset;
 use crate::log::checkpoint::LogState;
 use crate::log::{Note, Slot};
-use crate::partition::trust::TrustTransition;
+use crate::trust::TrustTransition;
 
 impl Replicas {
     pub fn restore(&mut self, slot: Slot, state: &LogState) {

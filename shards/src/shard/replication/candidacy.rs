@@ -22,12 +22,12 @@ use crate::mail::{Assignment, EpochEnd};
 use crate::marks::{self, RareBranch};
 use crate::partition::Partition;
 use crate::partition::election::{self, CandidateWait, ElectionReplica, ElectionVerdict};
-use crate::partition::trust::{Privilege, ReplicaTrust, TrustTransition};
 use crate::quorum::Quorum;
 use crate::repair::{ElectionParams, Handover, HandoverReason, Veto};
 use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::{Handle, RangeResponse, Refusal, ReplicaLogInfo, Subscribe};
 use crate::time::Instant;
+use crate::trust::{Privilege, ReplicaTrust, TrustTransition};
 
 /// The time after which a request to pass the lead on is repeated.
 const HANDOVER_RETRY: Duration = Duration::from_millis(500);

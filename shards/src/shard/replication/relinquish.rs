@@ -6,8 +6,8 @@
 use super::core::ReplicationCore;
 use crate::ids::Offset;
 use crate::log::Slot;
-use crate::partition::trust::{Doubt, TrustTransition};
 use crate::shard::replicas::ReplicaCore;
+use crate::trust::{Doubt, TrustTransition};
 
 /// Returns whether the replica's disk says that it may lack committed records, so that it may give some up.
 pub(super) fn ensure_marked_suspect(core: &ReplicationCore, replicas: &mut ReplicaCore, slot: Slot) -> bool {

@@ -14,10 +14,10 @@ use crate::log::Slot;
 use crate::marks::{self, RareBranch};
 use crate::partition::Partition;
 use crate::partition::election::rank;
-use crate::partition::trust::Privilege;
 use crate::repair::{Handover, HandoverReason, Veto};
 use crate::shard::replicas::ReplicaCore;
 use crate::stream::ReplicaLogInfo;
+use crate::trust::Privilege;
 
 /// How long a leader waits for the other replicas after a veto. The partition takes no records meanwhile.
 pub(super) const VETO_WAIT: Duration = Duration::from_secs(2);

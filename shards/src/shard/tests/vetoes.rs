@@ -5,8 +5,8 @@ use super::comparing::with_a_short_log;
 use super::damage::*;
 use super::world::*;
 use super::*;
-use crate::partition::trust::{Doubt, ReplicaTrust};
 use crate::repair::Veto;
+use crate::trust::{Doubt, ReplicaTrust};
 
 /// Returns a cluster that A leads without the last four of ten records. It has added one in their place.
 fn with_a_leader_that_has_gone_on(prepare: impl FnOnce(&mut World)) -> World {

@@ -12,9 +12,9 @@ use super::ShardReplication;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
-use crate::partition::trust::TrustTransition;
 use crate::shard::replicas::Replicas;
 use crate::stream::{EpochsResponse, Handle, RepairMessage};
+use crate::trust::TrustTransition;
 
 /// The time after which a candidate asks again.
 const REQUEST_RETRY: Duration = Duration::from_millis(500);

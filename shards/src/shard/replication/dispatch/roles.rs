@@ -15,9 +15,9 @@ use crate::log::journal::Marker;
 use crate::mail::{Assignment, Durability};
 use crate::marks::{self, RareBranch};
 use crate::partition::AssignmentEffect;
-use crate::partition::trust::TrustTransition;
 use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::Refusal;
+use crate::trust::TrustTransition;
 
 impl ShardReplication {
     pub fn assign_all(&mut self, replicas: &mut Replicas, assignments: &[Assignment]) {

@@ -6,9 +6,9 @@ use super::super::repair::Repairs;
 use super::Following;
 use crate::ids::ConnId;
 use crate::log::Slot;
-use crate::partition::trust::{Privilege, TrustTransition};
 use crate::shard::replicas::ReplicaCore;
 use crate::stream::{Ack, Handle, LeaderOffsets, RepairMessage};
+use crate::trust::{Privilege, TrustTransition};
 
 impl Following {
     /// Returns the accepted subscription of a follower whose leader takes part in repairs.

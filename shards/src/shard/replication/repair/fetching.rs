@@ -12,12 +12,12 @@ use crate::batch;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
-use crate::partition::trust::Privilege;
 use crate::round_trip::slack_for_bytes;
 use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 use crate::sort;
 use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage, ReplicaLogInfo};
 use crate::time::Instant;
+use crate::trust::Privilege;
 
 /// How long a near replica may take to answer, and how often a far one is checked for being gone.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
