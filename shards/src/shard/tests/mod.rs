@@ -122,6 +122,8 @@ struct Rig {
     slow: VecDeque<DiskOp>,
     /// If set, the syncs of segments that a compaction or a repair writes wait here until `release_rewrites` is called.
     held_rewrites: Option<Vec<DiskOp>>,
+    /// Whether the syncs of segments wait in `slow` too.
+    has_slow_syncs: bool,
     free_bytes: u64,
     /// Whether writes of the journal find no space.
     is_journal_full: bool,
@@ -177,6 +179,7 @@ impl Rig {
             files,
             slow: VecDeque::new(),
             held_rewrites: None,
+            has_slow_syncs: false,
             free_bytes: u64::MAX,
             is_journal_full: false,
             answers: vec![],
@@ -204,6 +207,7 @@ impl Rig {
                 {
                     self.held_rewrites.get_or_insert_default().push(op);
                 }
+                Output::Disk(op @ DiskOp::Sync { .. }) if self.has_slow_syncs => self.slow.push_back(op),
                 Output::Disk(op) => {
                     let event = self.do_disk(op);
                     self.shard.handle(self.now, Input::Disk(event));

@@ -61,6 +61,7 @@ pub(super) struct StorageRecovery {
     /// Gaps in the logs, in ascending order for each log.
     holes: BTreeMap<Slot, Vec<LogHole>>,
     unread: UnreadSegments,
+    has_lost_entries: bool,
     entries: u64,
 }
 
@@ -105,6 +106,7 @@ impl StorageRecovery {
             pending_drops: BTreeSet::new(),
             holes: BTreeMap::new(),
             unread: UnreadSegments::default(),
+            has_lost_entries: false,
             entries: 0,
         }
     }

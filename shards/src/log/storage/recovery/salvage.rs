@@ -21,6 +21,8 @@ use crate::marks::{self, RareBranch};
 pub(super) struct LogReplayState {
     /// The last journal entry that the checkpoint's replication state reflects.
     pub noted: Lsn,
+    /// The first offset that this state knows of. A deletion may have taken it beyond the checkpoint's log start.
+    noted_start: Offset,
     committed: Offset,
     /// The leader epoch of the last batch, if it is known.
     epoch: Option<LeaderEpoch>,
@@ -39,7 +41,8 @@ impl LogReplayState {
     pub fn of(state: &LogState) -> Self {
         let epoch = state.epochs.iter().rfind(|(_, start)| *start < state.end).map(|&(epoch, _)| epoch);
         let epoch = epoch.filter(|_| state.noted == state.moved);
-        Self { noted: state.noted, committed: state.high_watermark, epoch, ..Self::default() }
+        let noted_start = state.epochs.first().map_or(state.end, |&(_, start)| start);
+        Self { noted: state.noted, noted_start, committed: state.high_watermark, epoch, ..Self::default() }
     }
 
     pub fn on_note(&mut self, note: Note) {
@@ -73,6 +76,7 @@ impl StorageRecovery {
     /// Notes that entries up to `upto` are lost, of one partition or of any.
     pub fn on_lost(&mut self, applier: &mut Applier<'_>, partition: Option<PartitionId>, upto: Lsn) {
         marks::reach(RareBranch::JournalEntriesLost);
+        self.has_lost_entries = true;
         applier.damages.lost_logs.with_journal |= partition.is_none();
         let slots: Vec<Slot> = match partition {
             Some(partition) => self.replayed_log(applier, partition, upto).into_iter().collect(),
@@ -124,11 +128,19 @@ impl StorageRecovery {
         let has_lost_checkpoint =
             matches!(start, RecoverySource::New | RecoverySource::Rebuilt) && report.chunks < last.chunk;
         applier.damages.lost_logs.with_checkpoint = has_lost_checkpoint;
+        let has_lost_entries = self.has_lost_entries || applier.damages.lost_logs.with_journal;
         for slot in applier.core.logs.slots().collect::<Vec<_>>() {
-            let is_in_journal = self.logs.get(slot.0 as usize).is_some_and(|log| log.has_replayed_batch);
+            let known = self.logs.get(slot.0 as usize).copied().unwrap_or_default();
             let is_start_unknown = applier.damages.of(slot).is_some_and(|damage| damage.is_start_unknown);
             let log = applier.core.logs.get_mut(slot).expect("it is live");
-            log.is_rebuilt |= is_start_unknown || (has_lost_checkpoint && !is_in_journal);
+            // Only the segments know the records that a lost deletion has brought back.
+            let forgotten =
+                Some(log.start).filter(|&start| has_lost_entries && start < known.noted_start.min(log.end));
+            log.is_rebuilt |=
+                is_start_unknown || forgotten.is_some() || (has_lost_checkpoint && !known.has_replayed_batch);
+            if let Some(start) = forgotten {
+                self::report(applier.core, slot, RepairEvent::Underived(start));
+            }
         }
     }
 
