@@ -225,6 +225,8 @@ impl ShardReplication {
             if partition.is_leader() {
                 replicas.answer_committed(slot);
                 self.maybe_expand_isr(replicas, slot);
+            } else if self.candidacies.is_best(slot) {
+                self.decide(replicas, slot);
             } else {
                 self.following.schedule_ack(slot);
             }
