@@ -14,10 +14,11 @@
 use std::collections::VecDeque;
 
 use highwater_metadata::apply::Outcome;
+use highwater_metadata::image::Image;
 use highwater_metadata::placement::Placement;
 use highwater_metadata::request::{MirrorRequest, Refusal, Reply, Request, Why};
 use highwater_metadata::security::SecurityChange;
-use highwater_metadata::topic_config::TopicDefaults;
+use highwater_metadata::topic_config::{REMOTE, TopicDefaults, is_tiered};
 use highwater_shards::ids::{Map, NodeId, ProducerEpoch, Revision};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
@@ -238,7 +239,10 @@ impl ControlRequests {
             }
             plan
         });
-        let trusts_image = plan.params.validate_only || plan.has_results() || changes_copy(&asked.request);
+        let trusts_image = plan.params.validate_only
+            || plan.has_results()
+            || changes_copy(&asked.request)
+            || needs_buckets(&asked.request, draft.image());
         if may_be_stale && trusts_image {
             (asked.plan, part.needs_barrier) = (None, true);
             return false;
@@ -422,6 +426,22 @@ impl ControlRequests {
 fn changes_copy(request: &Request) -> bool {
     matches!(request, Request::Mirror(asked)
         if matches!(**asked, MirrorRequest::Grow(_) | MirrorRequest::Configure(_)))
+}
+
+/// Whether the request may give nodes tiered partitions. Only the plan checks that those nodes have the bucket.
+fn needs_buckets(request: &Request, image: &Image) -> bool {
+    match request {
+        Request::CreateTopics { topics, .. } => {
+            topics.iter().flat_map(|topic| &topic.config).any(|(key, _)| key == REMOTE)
+        }
+        Request::CreatePartitions { topics, .. } => {
+            topics.iter().filter_map(|more| image.topic(&more.topic)).any(|topic| is_tiered(&topic.config))
+        }
+        Request::AlterConfigs { resources, .. } => {
+            resources.iter().flat_map(|resource| &resource.changes).any(|change| change.key == REMOTE)
+        }
+        _ => false,
+    }
 }
 
 /// Whether this kind of request is retried automatically until it succeeds.

@@ -1,7 +1,9 @@
 //! Tests of requests to a node whose image (its copy of the metadata) is behind the committed metadata log.
 
+use highwater_metadata::declarations::Declaration;
 use highwater_metadata::mirrors::{CopyNote, CopyState, MirrorChange, MirrorSpec, TopicCopy};
 use highwater_metadata::request::MirrorRequest;
+use highwater_metadata::topic_config::REMOTE;
 use highwater_shards::ids::Offset;
 
 use super::*;
@@ -62,6 +64,50 @@ fn a_change_is_not_skipped_because_a_stale_image_has_it_already() {
     world.run();
     assert_eq!(refusals(&world.reply(2).unwrap()), [None]);
     assert_eq!(world.control.image().cluster_config, before);
+}
+
+#[test]
+fn a_stale_image_tiers_nothing_on_a_node_without_the_bucket() {
+    let declare = |world: &World, node, bucket: Option<&str>| {
+        let own = Declaration::of(&TopicDefaults::default());
+        let declaration = Declaration { bucket: bucket.map(str::to_owned), ..own };
+        Command::Declare { node, epoch: world.control.image().nodes[&node].epoch, declaration }
+    };
+    let on_other = |name: &str, config| {
+        let assignment = vec![(PartitionIndex(0), vec![OTHER])];
+        let topics = vec![NewTopic { name: name.into(), config, assignment, ..NewTopic::default() }];
+        Request::CreateTopics { topics, validate_only: false, timeout: SECOND }
+    };
+    let tiered = || vec![(REMOTE.into(), Some("true".into()))];
+    let more = MorePartitions { topic: "tiered".into(), total: 2, assignment: vec![vec![OTHER]] };
+    for (request, why) in [
+        (on_other("new", tiered()), Why::InvalidAssignment),
+        (
+            Request::CreatePartitions { topics: vec![more], validate_only: false, timeout: SECOND },
+            Why::InvalidAssignment,
+        ),
+        (
+            alter(ConfigResource::Topic("plain".into()), REMOTE, ConfigOp::Set("true".into())),
+            Why::InvalidConfig,
+        ),
+    ] {
+        let mut world = follower();
+        let (incarnation, feature_level) = (Incarnation(2), FeatureLevel::HIGHEST);
+        let other = RegisterNode { node: OTHER, incarnation, feature_level, ..RegisterNode::default() };
+        world.commit_of_another(vec![Command::RegisterNode(other)]);
+        world.commit_of_another(vec![declare(&world, OTHER, Some("s3://records"))]);
+        world.run();
+        for (token, request) in [(1, on_other("tiered", tiered())), (2, on_other("plain", Vec::new()))] {
+            world.ask(token, request);
+            world.run();
+            assert_eq!(refusals(&world.reply(token).unwrap()), [None]);
+        }
+
+        world.ask(3, request);
+        world.commit_of_another(vec![declare(&world, OTHER, None)]);
+        world.run();
+        assert_eq!(refusals(&world.reply(3).unwrap()), [Some(why)]);
+    }
 }
 
 #[test]
