@@ -18,7 +18,7 @@ use super::unread::UnreadSegments;
 use crate::batch::{BatchHeader, max_timestamp_ms};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerId};
 use crate::log::checkpoint::{LogState, ProducedBatch, ProducerState};
-use crate::log::disk::{ASIDE, DiskEvent, DiskOp, FileName, SegmentName};
+use crate::log::disk::{ASIDE, DiskError, DiskEvent, DiskOp, FileName, SegmentName};
 use crate::log::journal::JournalStart;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
@@ -321,7 +321,9 @@ impl StorageRebuild {
     pub fn handle(&mut self, core: &mut StorageCore, event: DiskEvent, unread: &mut UnreadSegments) {
         let suspect_gaps = SuspectGaps { start: core.is_repair_enabled, gaps: core.salvages() };
         let event = match event {
-            DiskEvent::Read { op, result: Err(error) } if suspect_gaps.gaps && error.is_corruption() => {
+            DiskEvent::Read { op, result: Err(error) }
+                if suspect_gaps.gaps && (error.is_corruption() || error == DiskError::Missing) =>
+            {
                 DiskEvent::Read { op, result: Ok(Bytes::new()) }
             }
             // The logs that arrived with their state are restored already.

@@ -736,3 +736,23 @@ fn few_moves_are_in_flight_at_a_time_until_they_are_behind() {
     assert_eq!(most_in_flight(1 << 20), 4);
     assert_eq!(most_in_flight(0), 8);
 }
+
+#[test]
+fn a_rebuild_goes_on_without_a_segment_that_is_removed_after_it_was_listed() {
+    let mut config = small_config();
+    config.journal.on_damage = OnDamage::Repair;
+    let mut rig = Rig::with(config, 1);
+    rig.recover();
+    rig.append(0, 900, Urgency::Sync).unwrap();
+    rig.stop();
+    rig.disk.files.remove(&FileName::Checkpoint);
+    rig.restart();
+    let reads_a_segment = |op: &DiskOp| matches!(op, DiskOp::Read { file: FileName::Segment(_), .. });
+    while !rig.disk.in_flight.iter().any(|(op, ..)| reads_a_segment(op)) {
+        assert!(rig.complete_one());
+    }
+    rig.disk.files.retain(|file, _| !matches!(file, FileName::Segment(_)));
+    rig.recover();
+    assert_eq!(rig.fatal, None);
+    rig.check_contents();
+}

@@ -82,10 +82,12 @@ impl ShardReplication {
     ) -> bool {
         let Some(source) = self.candidacies.corrector(&self.core, replicas, slot) else { return true };
         let Some(epochs) = self.epochs_of(source, slot, told) else { return false };
-        if self.adopt(replicas, slot, epochs, replicas.partitions[slot].shared_end(epochs)) {
+        let has_changed = self.adopt(replicas, slot, epochs, replicas.partitions[slot].shared_end(epochs));
+        // The log that has won is no longer this one, so the candidate decides anew.
+        if has_changed {
             self.read_again(replicas, slot);
         }
-        true
+        !has_changed
     }
 
     /// Returns the epochs of `source` if it has just told them, and asks for them otherwise.

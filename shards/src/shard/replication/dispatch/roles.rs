@@ -169,8 +169,11 @@ impl ShardReplication {
     /// Completes the pending requests that are now satisfied, and proposes an ISR change if necessary. Call this when
     /// committed metadata makes this replica the leader, or confirms it as the leader.
     pub(super) fn begin_to_lead(&mut self, replicas: &mut Replicas, slot: Slot) {
-        let epoch = replicas.partitions[slot].epoch_to_join().expect("it leads");
-        join_epoch(&mut self.core, replicas, slot, epoch);
+        // A replica that compares no logs has not joined yet if it gets others in this epoch.
+        if replicas.partitions[slot].compares {
+            let epoch = replicas.partitions[slot].epoch_to_join().expect("it leads");
+            join_epoch(&mut self.core, replicas, slot, epoch);
+        }
         replicas.partitions[slot].advance_high_watermark();
         replicas.answer_committed(slot);
         if replicas.partitions[slot].in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
