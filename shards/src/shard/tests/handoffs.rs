@@ -104,6 +104,52 @@ fn a_checkpoint_of_an_earlier_stay_is_not_taken_for_the_log_that_has_come_back()
     assert_eq!(home.shard.snapshot().repair.replicas, []);
 }
 
+/// Starts shard 0 without its checkpoint. Returns whether its log is rebuilt.
+fn is_rebuilt_from(mut files: Files, homes: ShardPlacements) -> bool {
+    files.remove(&FileName::Checkpoint);
+    let replicas = start(0, files, homes).shard.replicas;
+    replicas.partitions[replicas.slot(partition(0)).unwrap()].trust.is_rebuilt()
+}
+
+/// The other shard may have truncated the records of the first stay. The database is an older copy, and has no note.
+#[test]
+fn a_log_whose_journal_lacks_a_stay_on_another_shard_is_rebuilt() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    assert!(!is_rebuilt_from(home.files.clone(), ShardPlacements::default()));
+    hand_off(&mut home, &mut other);
+    write(&mut other, 1);
+    hand_off(&mut other, &mut home);
+    write(&mut home, 2);
+    assert!(is_rebuilt_from(home.files, ShardPlacements::default()));
+}
+
+/// The other shard has replaced a record, so the journal has no gap.
+#[test]
+fn a_log_whose_segments_begin_an_epoch_before_its_journal_does_is_rebuilt() {
+    let [mut journal, mut segments] = [[0, 0, 1], [0, 1, 1]].map(|epochs| {
+        let mut rig = start(0, Files::new(), ShardPlacements::default());
+        for (offset, epoch) in (0..).zip(epochs) {
+            rig.assign(0, Some(NODE), epoch, PartitionConfig::default());
+            write(&mut rig, offset);
+        }
+        rig.files
+    });
+    pass_folders(&mut segments, &mut journal);
+    assert!(is_rebuilt_from(journal, ShardPlacements::default()));
+}
+
+#[test]
+fn a_log_that_has_only_the_note_of_its_arrival_is_rebuilt_since_it_may_have_moved_again() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    other.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut other, 0);
+    let note = hand_off(&mut other, &mut home);
+    write(&mut home, 1);
+    assert!(is_rebuilt_from(home.files, homes_with(note)));
+}
+
 /// A checkpoint waits until the journal is flushed as far as its departures, which an idle journal would never be again.
 #[test]
 fn a_departure_behind_the_lost_end_of_the_journal_holds_up_no_checkpoint() {

@@ -61,6 +61,8 @@ pub(super) struct StorageRecovery {
     /// Gaps in the logs, in ascending order for each log.
     holes: BTreeMap<Slot, Vec<LogHole>>,
     unread: UnreadSegments,
+    /// Where each leader epoch begins in the logs that were read from their segments.
+    epoch_starts: BTreeMap<(Slot, LeaderEpoch), Offset>,
     has_lost_entries: bool,
     entries: u64,
 }
@@ -106,6 +108,7 @@ impl StorageRecovery {
             pending_drops: BTreeSet::new(),
             holes: BTreeMap::new(),
             unread: UnreadSegments::default(),
+            epoch_starts: BTreeMap::new(),
             has_lost_entries: false,
             entries: 0,
         }
@@ -362,6 +365,9 @@ impl StorageRecovery {
         if self.homes.has_won_dispute(state.partition) {
             self.replayed(slot).in_segments = Some(holes.first().map_or(state.end, |hole| hole.end));
         }
+        if is_rebuilt {
+            self.epoch_starts.extend(state.epochs.iter().map(|&(epoch, start)| ((slot, epoch), start)));
+        }
         let is_start_unknown = is_rebuilt && state.start < first;
         applier.core.events.push_back(StorageEvent::Restored { slot, state: Box::new(state) });
         if let Some(mut damage) = damage {
@@ -440,7 +446,12 @@ impl StorageRecovery {
             salvage::assume_leading_hole(applier, slot, base);
         }
         if applier.core.salvages() {
-            self.bridge_gap(applier, slot, base, LeaderEpoch::from_wire(header.leader_epoch), lsn);
+            let epoch = LeaderEpoch::from_wire(header.leader_epoch);
+            if !is_first {
+                let end = applier.core.logs.get(slot).expect("it was just found").end;
+                self.check_continuity(slot, end, base, epoch);
+            }
+            self.bridge_gap(applier, slot, base, epoch, lsn);
         }
         let is_noted = lsn <= self.replayed(slot).noted;
         let log = applier.core.logs.get(slot).expect("it was just found");

@@ -30,6 +30,8 @@ pub(super) struct LogReplayState {
     is_replicated: bool,
     /// Whether entries of the log may have been lost since its last batch.
     may_have_lost_entries: bool,
+    /// Whether the journal lacks a part of the log's life, as it does if the log has been on another shard meanwhile.
+    has_been_away: bool,
     /// For a disputed log, how far its segments hold it without a hole, until a batch continues them.
     pub in_segments: Option<Offset>,
     /// Whether a batch of the log was replayed. Used only without a checkpoint, where the first replayed batch truncates
@@ -92,6 +94,20 @@ impl StorageRecovery {
         }
     }
 
+    /// Notes if the journal has not had the records before a batch at `base`, which is not its first one of the log.
+    pub(super) fn check_continuity(
+        &mut self,
+        slot: Slot,
+        end: Offset,
+        base: Offset,
+        epoch: Option<LeaderEpoch>,
+    ) {
+        let in_segments = epoch.and_then(|epoch| self.epoch_starts.get(&(slot, epoch)).copied());
+        let known = self.replayed(slot);
+        let has_begun_elsewhere = known.epoch != epoch && in_segments.is_some_and(|start| start < base);
+        known.has_been_away |= !known.may_have_lost_entries && (end != base || has_begun_elsewhere);
+    }
+
     /// Makes the log end at `base`, where the batch of `epoch` at `lsn` continues it.
     pub(super) fn bridge_gap(
         &mut self,
@@ -125,8 +141,8 @@ impl StorageRecovery {
         report: &RecoveryReport,
     ) {
         let last = applier.core.journal.as_ref().expect("it was just recovered").last_lsn();
-        let has_lost_checkpoint =
-            matches!(start, RecoverySource::New | RecoverySource::Rebuilt) && report.chunks < last.chunk;
+        let lacks_checkpoint = matches!(start, RecoverySource::New | RecoverySource::Rebuilt);
+        let has_lost_checkpoint = lacks_checkpoint && report.chunks < last.chunk;
         applier.damages.lost_logs.with_checkpoint = has_lost_checkpoint;
         let has_lost_entries = self.has_lost_entries || applier.damages.lost_logs.with_journal;
         for slot in applier.core.logs.slots().collect::<Vec<_>>() {
@@ -136,8 +152,13 @@ impl StorageRecovery {
             // Only the segments know the records that a lost deletion has brought back.
             let forgotten =
                 Some(log.start).filter(|&start| has_lost_entries && start < known.noted_start.min(log.end));
-            log.is_rebuilt |=
-                is_start_unknown || forgotten.is_some() || (has_lost_checkpoint && !known.has_replayed_batch);
+            // Only a checkpoint shows that the note of an arrival is the last one.
+            let has_arrived = lacks_checkpoint && self.homes.arrived_at(log.partition).is_some();
+            log.is_rebuilt |= is_start_unknown
+                || forgotten.is_some()
+                || known.has_been_away
+                || has_arrived
+                || (has_lost_checkpoint && !known.has_replayed_batch);
             if let Some(start) = forgotten {
                 self::report(applier.core, slot, RepairEvent::Underived(start));
             }
