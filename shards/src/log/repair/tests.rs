@@ -96,6 +96,22 @@ fn an_earlier_file_of_the_same_name_is_a_hole_only_in_a_compacted_log_with_other
 }
 
 #[test]
+fn a_flipped_bit_of_the_header_neither_hides_an_earlier_file_nor_makes_one() {
+    let (file, SegmentWalk { name, segment, .. }) = segment(0, &batches(&FIVE));
+    let is_hole = |begun_ms, at: usize| {
+        let mut file = file.clone();
+        file[at] ^= 1;
+        let mut walk = SegmentWalk::new(name, SegmentMeta { begun_ms, ..segment }, true);
+        let history = StoredEpochs(vec![(EPOCH, Offset::ZERO)]);
+        assert!(matches!(walk.step(&history), SegmentWalkStep::Read { .. }));
+        walk.on_read(Ok(file.into())).unwrap();
+        matches!(walk.step(&history), SegmentWalkStep::Gap(gap) if !gap.is_empty())
+    };
+    assert!((0..48).all(|at| is_hole(8, at)));
+    assert!((0..64).all(|at| !is_hole(7, at)));
+}
+
+#[test]
 fn any_flipped_byte_is_found_and_costs_its_batch_only() {
     assert_eq!(walked(segment(0, &batches(&FIVE))), (FIVE.to_vec(), vec![]));
     for at in 0..frame_at(5) {

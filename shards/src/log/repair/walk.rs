@@ -76,7 +76,7 @@ impl SegmentWalk {
                 }
                 0 => {
                     let header = SegmentHeader::parse_of(&self.name, &self.window);
-                    let is_outdated = header.as_ref().is_ok_and(|header| self.is_outdated(header, history));
+                    let is_outdated = self.is_outdated(history);
                     self.has_skipped = header.is_err() || is_outdated;
                     self.advance(if is_outdated { self.segment.bytes } else { FIRST_FRAME });
                     continue;
@@ -114,12 +114,12 @@ impl SegmentWalk {
 
     /// Whether the file is an earlier one of the same name, from before a replica copied its log anew. Its epochs may be
     /// right, but it brings back what compaction has removed: deleted keys, and records whose abort is forgotten.
-    fn is_outdated(&self, header: &SegmentHeader, history: &StoredEpochs) -> bool {
+    fn is_outdated(&self, history: &StoredEpochs) -> bool {
         self.is_log_compacted
             && !history.0.is_empty()
             // An adopted segment's header is made up when its layout is rebuilt.
             && !self.name.is_adopted()
-            && header.begun_ms < self.segment.begun_ms
+            && SegmentHeader { name: self.name, begun_ms: self.segment.begun_ms }.succeeds(&self.window)
     }
 
     /// Reports the offsets before `offset` that no batch held, unless compaction has removed them.
