@@ -15,7 +15,7 @@ use highwater::control::{Input, LocalId, TxnCallId};
 use highwater::metadata::image::Image;
 use highwater::metadata::request::{Reply, Request};
 use highwater::metadata::transactions::{TxnError, TxnRequest};
-use highwater_shards::ids::{Offset, PartitionId, PartitionIndex, TopicId};
+use highwater_shards::ids::{NodeId, Offset, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::mail::{Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
 
@@ -28,6 +28,7 @@ use crate::checkers::tables::TableChecker;
 use crate::checkers::transactions::{NAME, TransactionChecker};
 use crate::checkers::{CheckResult, broken};
 use crate::cluster::controls::harness;
+use crate::judge::Judge as _;
 
 /// Flag bit in a shard operation's id. Set if a simulated client sent the operation, clear if the control plane did.
 pub const OF_CLIENT: u64 = 1 << 63;
@@ -59,6 +60,8 @@ struct SimTxnClient {
     /// The id of the client's pending timer. A request uses the same id as its timeout timer.
     number: u64,
     is_waiting: bool,
+    /// The node that has got the client's last request.
+    asked: NodeId,
     /// Whether the client has finished the workload's current `TxnWorkloadStage`.
     is_done: bool,
 }
@@ -125,7 +128,13 @@ impl TxnWorkload {
             );
         }
         for role in roles {
-            self.clients.push(SimTxnClient { role, number: 0, is_waiting: false, is_done: false });
+            self.clients.push(SimTxnClient {
+                role,
+                number: 0,
+                is_waiting: false,
+                asked: node_id(0),
+                is_done: false,
+            });
             self.rest(self.clients.len() - 1, Duration::ZERO, cx);
         }
     }
@@ -269,6 +278,7 @@ impl TxnWorkload {
         self.rest(at, if request.is_some() { self.patience() } else { PATIENCE / 8 }, cx);
         if let Some((node, message)) = request {
             self.clients[at].is_waiting = true;
+            self.clients[at].asked = node;
             self.send(index_of(node), message, cx);
         }
         Ok(())
@@ -311,11 +321,18 @@ impl TxnWorkload {
     pub fn on_answer(&mut self, number: u64, answer: Answer, cx: &mut ClusterCx<'_>) -> CheckResult {
         let Some(at) = self.find(number ^ OF_CLIENT) else { return Ok(()) };
         let mut rest_max = PATIENCE;
+        let asked = index_of(self.clients[at].asked);
         match (&mut self.clients[at].role, answer) {
             (TxnClientRole::Producer(producer), Answer::Appended(result)) => {
                 let TxnProducerStep::Append(partition, _) = producer.steps[0] else {
                     unreachable!("it has appended")
                 };
+                // A deposed leader that does not know it yet may lack the earlier batches.
+                let is_deposed = !cx.config.is_single_node && cx.judge.known(partition, asked).led.is_none();
+                let result = result.map_err(|error| match error {
+                    PartitionError::OutOfOrderSequence if is_deposed => PartitionError::NotLeader,
+                    error => error,
+                });
                 let may_abort = cx.config.careless_aborts && self.stage == TxnWorkloadStage::Faults;
                 if may_abort && result.is_ok() && !producer.bumps_epoch && cx.rng.chance(100) {
                     producer.abort_carelessly();
