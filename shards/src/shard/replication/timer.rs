@@ -32,7 +32,7 @@ pub(super) enum ReplicationTimer {
     Repair(Slot),
     /// Gives up waiting for the batches that a repair asked for.
     RangeRequest,
-    /// Tries again to note that a replica has joined its leader epoch, for which the disk had no room.
+    /// Tries again to note that a replica has joined its leader epoch, or to acknowledge after a checkpoint.
     Join(Slot),
     /// Checks whether the disk stands still.
     Disk,

@@ -370,16 +370,15 @@ fn a_replica_that_crashes_as_the_only_one_right_after_its_recopying_loses_nothin
     let mut world = with_a_stale_log_that_returns();
     marks::take().for_each(drop);
     assert!(world.pass_until(10 * SECOND, |_| marks::take().any(|branch| branch == RareBranch::Refilled)));
-    world.pass(Duration::ZERO);
-    assert!(world.state.isr.contains(&C));
+    while !world.state.isr.contains(&C) {
+        world.pass(Duration::from_millis(1));
+    }
     world.lead(C);
     world.reassign(&[C]);
     world.crash(&[C]);
     world.start_up(&[C]);
     world.pass(2 * WAIT);
-    // Its last checkpoint still says that it is suspect, and no other replica can confirm its log.
-    assert!(!world.replica(C, 0).is_leader());
-    world.accept_loss();
+    assert!(world.replica(C, 0).is_leader());
     world.assert_table(&["a=kept", "p=committed"]);
 }
 

@@ -26,7 +26,7 @@ impl ShardReplication {
             || partition.trust.is_suspect()
         {
             Some("it is being repaired")
-        } else if self.following.awaits_removal_checkpoint(replicas, slot) {
+        } else if self.following.awaits_checkpoint(replicas, slot) {
             Some("it waits for a checkpoint")
         } else if self.candidacies.is_candidate(slot) {
             Some("it is comparing its log with the other replicas")
@@ -55,7 +55,7 @@ impl ShardReplication {
         self.leading.set_frozen(None);
         self.candidacies.detach(slot);
         self.repairs.forget(&mut self.core, slot);
-        self.following.forget_removal_checkpoint(slot);
+        self.following.forget_awaited_checkpoint(slot);
         self.leading.end_subscriptions(&mut self.core, slot, Refusal::Moved { shard: to });
     }
 

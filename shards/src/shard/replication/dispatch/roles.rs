@@ -207,7 +207,7 @@ impl ShardReplication {
         self.candidacies.end(&mut self.core, replicas, slot);
         self.drains.end(&mut self.core, replicas, slot);
         self.repairs.forget(&mut self.core, slot);
-        self.following.forget_removal_checkpoint(slot);
+        self.following.forget_awaited_checkpoint(slot);
         replicas.remove(slot);
     }
 

@@ -1,14 +1,19 @@
 //! What a follower tells its leader about its log, and what it does with the leader's offsets.
 
+use std::time::Duration;
+
 use super::super::core::ReplicationCore;
 use super::super::joining::join_epoch;
 use super::super::repair::Repairs;
+use super::super::timer::ReplicationTimer;
 use super::Following;
 use crate::ids::ConnId;
 use crate::log::Slot;
 use crate::shard::replicas::ReplicaCore;
 use crate::stream::{Ack, Handle, LeaderOffsets, RepairMessage};
 use crate::trust::{Privilege, TrustTransition};
+
+const CHECKPOINT_POLL: Duration = Duration::from_millis(20);
 
 impl Following {
     /// Returns the accepted subscription of a follower whose leader takes part in repairs.
@@ -126,6 +131,12 @@ impl Following {
         // The leader has forgotten this follower's earlier acknowledgements, and committed nothing beyond this with them.
         if partition.trust.is_suspect() && ends.of(partition.durability()) >= followed.committed.max(start) {
             replicas.change_trust(slot, TrustTransition::CaughtUp);
+            self.awaited_checkpoints.insert(slot, replicas.storage.checkpoint_soon());
+        }
+        // This acknowledgement may make it the only replica, and nobody could then prove it after a crash (rule R56).
+        if self.awaits_checkpoint(replicas, slot) {
+            core.timers.set(ReplicationTimer::Join(slot), core.now + CHECKPOINT_POLL);
+            return None;
         }
         Some(Ack { handle, log_start, log_end: ends.log, flushed_end: ends.flushed })
     }

@@ -47,8 +47,8 @@ pub(super) struct Following {
     deferred_acks: Map<ConnId, Vec<Slot>>,
     /// The acknowledgements that were held for earlier journal writes have been released.
     released: Marker,
-    /// For logs that copy a compacted one, the checkpoint that says which tombstones they lack.
-    removal_checkpoints: Map<Slot, u64>,
+    /// The checkpoint that says which tombstones a copy of a compacted log lacks, or that a suspect log has caught up.
+    awaited_checkpoints: Map<Slot, u64>,
 }
 
 /// A partition that this shard follows, and its subscription.
@@ -88,7 +88,7 @@ impl Following {
             acks: Vec::new(),
             deferred_acks: Map::default(),
             released: Marker(0),
-            removal_checkpoints: Map::default(),
+            awaited_checkpoints: Map::default(),
         }
     }
 

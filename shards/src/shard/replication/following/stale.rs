@@ -48,7 +48,7 @@ impl Following {
             }
             // The leader sends no records to a subscription that says it is stale.
             true
-        } else if self.awaits_removal_checkpoint(replicas, slot) {
+        } else if self.awaits_checkpoint(replicas, slot) {
             false
         } else {
             return true;
@@ -61,17 +61,17 @@ impl Following {
     /// Has the follower take no records until a checkpoint says which tombstones they lack.
     fn checkpoint_tombstone_removal(&mut self, replicas: &mut ReplicaCore, slot: Slot) {
         marks::reach(RareBranch::CopyLacksTombstones);
-        self.removal_checkpoints.insert(slot, replicas.storage.checkpoint_soon());
+        self.awaited_checkpoints.insert(slot, replicas.storage.checkpoint_soon());
     }
 
-    pub fn awaits_removal_checkpoint(&self, replicas: &ReplicaCore, slot: Slot) -> bool {
-        self.removal_checkpoints
+    pub fn awaits_checkpoint(&self, replicas: &ReplicaCore, slot: Slot) -> bool {
+        self.awaited_checkpoints
             .get(&slot)
             .is_some_and(|&checkpoint| !replicas.storage.has_checkpoint(checkpoint))
     }
 
-    pub fn forget_removal_checkpoint(&mut self, slot: Slot) {
-        self.removal_checkpoints.remove(&slot);
+    pub fn forget_awaited_checkpoint(&mut self, slot: Slot) {
+        self.awaited_checkpoints.remove(&slot);
     }
 
     /// Lets a log that ended before removed tombstones take records again, now that it is recopied. Returns `false` if it
