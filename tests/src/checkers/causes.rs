@@ -18,7 +18,7 @@ use super::{CheckResult, broken};
 pub const JOINED: &str = "R36 joined";
 /// If all nodes crashed after a commit, every election that the rules allow would keep the record.
 pub const ALL_CRASHED: &str = "R35 if all crashed";
-/// A replica that begins to lead has all committed records, each with its true epoch.
+/// A replica that begins to lead has all committed records, each with its true epoch. Only damage makes a log guess them.
 pub const EPOCHS: &str = "R63 a leader's epochs";
 
 /// What the metadata and the run say of a partition.
@@ -113,6 +113,11 @@ impl CauseChecker {
         replica: &ReplicaHistory<'_>,
     ) -> CheckResult {
         let ReplicaOffsets { leads, high_watermark, .. } = replica.offsets;
+        if replica.is_rebuilt && facts.victim.is_some_and(|victim| victim != node) {
+            let what =
+                format!("{}: node {node} has no damage, and yet a rebuilt log", facts.assignment.partition);
+            return Err(broken(EPOCHS, what));
+        }
         let led = self.replicas.get(&node).and_then(|before| before.offsets.leads);
         self.note(node, incarnation, replica);
         let newly_committed = self.committed..high_watermark;

@@ -189,7 +189,8 @@ impl<F: NodeFiles> LogClaims<'_, F> {
         for partition in self.files.folders().into_iter().filter(|folder| folder.index.0 & ASIDE == 0) {
             match self.homes.of(partition).filter(|home| usize::from(home.0) < self.starts.len()) {
                 Some(home) if !self.left.contains(&partition) => {
-                    let has_state = self.homes.arrivals.get(&partition).is_some_and(|of| of.state.is_some());
+                    let has_state =
+                        self.homes.arrivals.get(&partition).is_some_and(HandoffNote::has_segments);
                     if !has_state && !self.all.contains_key(&(partition, home)) {
                         unclaimed[usize::from(home.0)].insert(partition);
                     }
@@ -234,7 +235,7 @@ impl<F: NodeFiles> LogClaims<'_, F> {
         let Some(former) = arrival.from.and_then(|from| self.all.get(&(partition, from))) else {
             return false;
         };
-        let sealed = arrival.state.as_ref().and_then(|bytes| Checkpoint::parse(bytes).ok()?.logs.pop());
+        let sealed = arrival.sealed();
         let of_owner = self.all.get(&(partition, arrival.shard)).copied();
         let is_behind = |known: LogClaim| known.end < former.end && known.epoch <= former.epoch;
         former.kind == LogClaimKind::Held
@@ -266,7 +267,7 @@ impl<F: NodeFiles> LogClaims<'_, F> {
             None if !has_any(LogClaimKind::Dropped) && (home.is_some() || replicas > 0) => {
                 let has_own_rebuild =
                     home.is_some_and(|home| self.starts[usize::from(home.0)] == JournalStart::Begin);
-                let has_state = self.arrival(partition).is_some_and(|arrival| arrival.state.is_some());
+                let has_state = self.arrival(partition).is_some_and(HandoffNote::has_segments);
                 if has_own_rebuild || has_state || !self.files.has_segments(partition) {
                     return;
                 }

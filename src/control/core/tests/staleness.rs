@@ -69,8 +69,8 @@ fn a_change_is_not_skipped_because_a_stale_image_has_it_already() {
 #[test]
 fn a_stale_image_tiers_nothing_on_a_node_without_the_bucket() {
     let declare = |world: &World, node, bucket: Option<&str>| {
-        let own = Declaration::of(&TopicDefaults::default());
-        let declaration = Declaration { bucket: bucket.map(str::to_owned), ..own };
+        let mut declaration = Declaration::of(&TopicDefaults::default());
+        declaration.bucket = bucket.map(str::to_owned);
         Command::Declare { node, epoch: world.control.image().nodes[&node].epoch, declaration }
     };
     let on_other = |name: &str, config| {

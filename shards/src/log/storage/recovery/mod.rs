@@ -198,7 +198,7 @@ impl StorageRecovery {
     }
 
     /// Restores the logs that have arrived since the checkpoint. Returns whether there were any, and those for which
-    /// only their folders are left, because they are empty or disputed, or the checkpoint is an older copy.
+    /// only their folders are left, because they are disputed, or the checkpoint is an older copy.
     fn restore_arrivals(&mut self, applier: &mut Applier<'_>) -> (bool, VecDeque<PartitionId>) {
         let placements = self.homes.placements();
         let disputed = placements.disputed.keys().copied();
