@@ -66,6 +66,7 @@ const PACKAGES: [Package; 2] = [
             ("shard", Pure(2)),
             ("reactor", Driver),
             ("refusals", Driver),
+            ("threads", Driver),
         ],
         crates: &[],
         // A shard is generic over its front. A partition fills in its own part of a checkpoint, so it imports the types
@@ -160,7 +161,10 @@ const IMPURE: [&[&str]; 19] = [
 ];
 
 /// The only files that may contain `unsafe`.
-const UNSAFE_FILES: [&str; 25] = [
+const UNSAFE_FILES: [&str; 28] = [
+    "src/base/inheritance.rs",
+    "tests/live/guest/calls.rs",
+    "shards/src/reactor/spill_queue.rs",
     "shards/src/reactor/glommio/eventfd.rs",
     "shards/src/reactor/uring/executor_shard.rs",
     "shards/src/reactor/uring/accept.rs",

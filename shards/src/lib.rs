@@ -52,6 +52,8 @@ pub mod stats;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod stream;
 #[doc(hidden)]
+pub mod threads;
+#[doc(hidden)]
 pub mod tier;
 pub mod time;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -66,6 +66,12 @@ thread_local! {
     static SPARES: RefCell<Spares> = const { RefCell::new(Spares::new()) };
 }
 
+/// A thread that ends may call this after its spares are gone.
+#[inline]
+fn with_spares<T>(work: impl FnOnce(&mut Spares) -> T) -> Option<T> {
+    SPARES.try_with(|spares| work(&mut spares.borrow_mut())).ok()
+}
+
 /// Returns the index and the size of the smallest kept buffers that hold `len` bytes.
 fn size_for(len: usize) -> Option<(usize, usize)> {
     match len {
@@ -84,7 +90,7 @@ fn size_for(len: usize) -> Option<(usize, usize)> {
 /// Returns an empty buffer with room for `len` bytes. [`freeze`] lets it be used again.
 pub fn buffer(len: usize) -> BytesMut {
     let Some((index, size)) = size_for(len) else { return BytesMut::with_capacity(len) };
-    let free = SPARES.with_borrow_mut(|spares| {
+    let free = with_spares(|spares| {
         let kept = &mut spares.buffers[index];
         if !kept.front_mut()?.try_reclaim(size) {
             kept.rotate_left(1);
@@ -93,7 +99,7 @@ pub fn buffer(len: usize) -> BytesMut {
         spares.kept_bytes -= size;
         kept.pop_front()
     });
-    free.unwrap_or_else(|| BytesMut::with_capacity(size))
+    free.flatten().unwrap_or_else(|| BytesMut::with_capacity(size))
 }
 
 /// Returns the bytes of a buffer from [`buffer`]. Once they are dropped, on any thread, this thread may fill it again.
@@ -103,7 +109,7 @@ pub fn freeze(mut buffer: BytesMut) -> Bytes {
         return buffer.freeze();
     };
     let bytes = buffer.split().freeze();
-    SPARES.with_borrow_mut(|spares| spares.keep(buffer, size));
+    with_spares(|spares| spares.keep(buffer, size));
     bytes
 }
 
@@ -115,14 +121,14 @@ pub fn copy(bytes: &[u8]) -> Bytes {
         return freeze(buffer);
     }
     let copy = buffer.split().freeze();
-    SPARES.with_borrow_mut(|spares| spares.copies.push((buffer, bytes.len())));
+    with_spares(|spares| spares.copies.push((buffer, bytes.len())));
     copy
 }
 
 /// Zeroes and keeps the buffers of the small copies that have been dropped, since a request may hold a password. A copy
 /// that is still in use is left to its last owner, who frees it.
 pub fn wipe_copies() {
-    SPARES.with_borrow_mut(|spares| {
+    with_spares(|spares| {
         while let Some((mut buffer, len)) = spares.copies.pop() {
             let (index, size) = size_for(len).expect("a small copy has a size that is kept");
             if buffer.try_reclaim(size) {
@@ -136,7 +142,7 @@ pub fn wipe_copies() {
 
 /// Returns an empty list for the parts of a send or a write.
 pub fn list() -> Vec<Bytes> {
-    SPARES.with_borrow_mut(|spares| spares.lists.pop()).unwrap_or_default()
+    with_spares(|spares| spares.lists.pop()).flatten().unwrap_or_default()
 }
 
 /// Like `vec![part]`.
@@ -149,7 +155,7 @@ pub fn list_of(part: Bytes) -> Vec<Bytes> {
 /// Drops the parts, and keeps their list for [`list`].
 pub fn keep_list(mut list: Vec<Bytes>) {
     list.clear();
-    SPARES.with_borrow_mut(|spares| {
+    with_spares(|spares| {
         if spares.lists.len() < LISTS_MAX && (1..=LIST_PARTS_MAX).contains(&list.capacity()) {
             spares.lists.push(list);
         }
@@ -159,7 +165,7 @@ pub fn keep_list(mut list: Vec<Bytes>) {
 /// Lets go of all buffers. A driver calls this regularly, since buffers that stay in use or have a size that is no longer
 /// needed would take the room of others.
 pub fn release_buffers() {
-    SPARES.with_borrow_mut(|spares| {
+    with_spares(|spares| {
         spares.buffers.iter_mut().for_each(|kept| *kept = VecDeque::new());
         spares.kept_bytes = 0;
     });
@@ -167,7 +173,7 @@ pub fn release_buffers() {
 
 /// Announces a call of [`block`]. All of a thread's calls are for the same size.
 pub fn want_block(bytes: usize) {
-    SPARES.with_borrow_mut(|spares| {
+    with_spares(|spares| {
         if matches!(spares.block, NextBlock::None) {
             spares.block = NextBlock::Wanted(bytes);
         }
@@ -176,27 +182,27 @@ pub fn want_block(bytes: usize) {
 
 /// Returns the size of a block that the driver should pass to [`keep_block`] once its pages are touched.
 pub fn poll_wanted_block() -> Option<usize> {
-    SPARES.with_borrow_mut(|spares| {
+    with_spares(|spares| {
         let NextBlock::Wanted(bytes) = spares.block else { return None };
         spares.block = NextBlock::Coming;
         Some(bytes)
-    })
+    })?
 }
 
 /// Keeps an empty block for [`block`].
 pub fn keep_block(block: BytesMut) {
-    SPARES.with_borrow_mut(|spares| spares.block = NextBlock::Ready(block));
+    with_spares(|spares| spares.block = NextBlock::Ready(block));
 }
 
 /// Returns the block that was wanted, if it has come.
 pub fn block() -> Option<BytesMut> {
-    SPARES.with_borrow_mut(|spares| match std::mem::replace(&mut spares.block, NextBlock::None) {
+    with_spares(|spares| match std::mem::replace(&mut spares.block, NextBlock::None) {
         NextBlock::Ready(block) => Some(block),
         other => {
             spares.block = other;
             None
         }
-    })
+    })?
 }
 
 #[cfg(test)]

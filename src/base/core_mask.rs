@@ -6,6 +6,7 @@
 use std::io;
 use std::thread::{self, JoinHandle};
 
+use highwater_shards::threads;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::CoreId;
@@ -49,30 +50,31 @@ impl CoreMask {
         }
     }
 
-    /// Starts a thread with this mask.
+    /// Starts a thread with this mask. Call this on a thread of the engine, such as that of [`Self::run`].
     pub fn spawn<T: Send + 'static>(
         self,
         name: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<JoinHandle<T>> {
-        thread::Builder::new().name(name.into()).spawn(move || {
+        threads::spawn(name, move || {
             self.apply();
             work()
         })
     }
 
-    /// Runs `work` under this mask, so that the threads that it starts inherit the mask. If the caller has another mask,
-    /// it waits while a new thread does the work. Fails if that thread cannot be started.
+    /// Runs `work` on a new thread, and waits for it. That thread has this mask and inherits nothing else from the caller,
+    /// so neither do the threads that it starts. Fails if it cannot be started.
+    ///
+    /// The wait also lets the thread leave the core of a caller that polls with a real-time policy.
     pub fn run<T: Send>(self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-        if self == Self::of_this_thread() {
-            return Ok(work());
-        }
+        const NAME: &str = "engine-start";
         thread::scope(|scope| {
-            let thread =
-                thread::Builder::new().name("engine-start".into()).spawn_scoped(scope, move || {
-                    self.apply();
-                    work()
-                })?;
+            let thread = threads::builder(NAME).spawn_scoped(scope, move || {
+                self.apply();
+                crate::inheritance::renounce();
+                work()
+            });
+            let thread = thread.map_err(|error| threads::explain(NAME, &error))?;
             Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         })
     }
@@ -81,7 +83,8 @@ impl CoreMask {
 /// Whether the kernel lets a thread be pinned to `core`. That depends on the cgroup's cpuset, and on no thread's mask.
 pub fn can_pin_to(core: CoreId) -> bool {
     let only = CoreMask::of([&core]);
-    only.run(CoreMask::of_this_thread).is_ok_and(|granted| granted == only)
+    // Without a thread, the start fails anyway, and says why.
+    only.run(CoreMask::of_this_thread).map_or(true, |granted| granted == only)
 }
 
 fn index_of(core: &CoreId) -> Option<usize> {

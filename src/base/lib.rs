@@ -3,6 +3,8 @@
 //! Use it through the `highwater` crate, which shows what is supported.
 
 mod allocator;
+#[cfg(feature = "blocking")]
+pub mod blocking;
 mod core_id;
 #[cfg(feature = "os")]
 pub mod core_mask;
@@ -12,9 +14,12 @@ mod encoding;
 #[cfg(feature = "os")]
 pub mod entropy;
 pub mod error;
+pub mod fork;
 #[cfg(feature = "handle")]
 pub mod handle;
 mod host_port;
+#[cfg(feature = "os")]
+mod inheritance;
 pub mod log;
 #[cfg(feature = "testing")]
 pub mod manual;

@@ -278,7 +278,12 @@ impl CorePlan {
         let listed = cores.shards.clone().unwrap_or_default();
         let is_isolated = |core: &CoreId| host.topology.isolated.contains(core);
         let free = usable.iter().copied().filter(|core| !listed.contains(core));
-        let control = cores.control.or_else(|| free.min_by_key(is_isolated));
+        let kept = Vec::from_iter(host.online.iter().copied().filter(|core| cores.keeps(*core)));
+        let is_sibling_kept = |core: &CoreId| {
+            kept.iter().any(|kept| host.topology.physical(*kept) == host.topology.physical(*core))
+        };
+        let control =
+            cores.control.or_else(|| free.min_by_key(|core| (is_isolated(core), is_sibling_kept(core))));
         let Some(control) = control.filter(|_| wanted < usable.len()) else {
             return match (cores.pin, &cores.shards) {
                 (_, Some(_)) => Err(CoreError::NoCoreForControl { allowed: allowed() }),
@@ -290,7 +295,7 @@ impl CorePlan {
         };
         let shards: Vec<CoreId> = match cores.shards {
             Some(_) => listed,
-            None => host.topology.choose(&usable, control, wanted),
+            None => host.topology.choose(&usable, control, &kept, wanted),
         };
         let is_claimed =
             host.claimed.contains(&control) || shards.iter().any(|core| host.claimed.contains(core));

@@ -12,6 +12,10 @@ const HEARTBEATS_PER_ELECTION_MIN: u32 = 3;
 type Contradiction = (&'static [&'static str], String);
 pub(super) type Contradictions = Vec<Contradiction>;
 
+/// The keys that contradict each other if a node of a cluster has no secret.
+pub(super) const NO_SECRET: &[&str] =
+    &["cluster.mode", "security.cluster_secret", "security.cluster_secret_file"];
+
 impl Config {
     /// Checks the `cluster` and `security` sections for keys that contradict each other. Adds each contradiction
     /// to `out`, with the names of the keys and what to do.
@@ -74,7 +78,7 @@ impl Config {
         let (cluster, peers) = (&self.cluster, self.cluster.cluster_addr);
         if self.security.cluster_secret.is_none() && self.security.cluster_secret_file.is_none() {
             out.push((
-                &["cluster.mode", "security.cluster_secret", "security.cluster_secret_file"],
+                NO_SECRET,
                 format!(
                     "`cluster.mode: cluster` needs a secret that all nodes share, {SECRET_BYTES_MIN} bytes or more: set \
                      `security.cluster_secret_file: PATH` (make one with `head -c 32 /dev/urandom | base64 > PATH`)"

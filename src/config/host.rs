@@ -83,8 +83,10 @@ impl HostCpus {
             .and_then(|list| parse_cores(list.trim()))
             .map_or_else(|| allowed.clone(), |cores| cores.into_iter().collect_tree());
         let quota = groups("cpu").iter().filter_map(|group| quota_in(group)).min();
+        let mut topology = topology_in(Path::new("/sys/devices/system"), &online);
+        topology.isolated.extend(isolated_partition(&groups("cpuset")));
         Self {
-            topology: topology_in(Path::new("/sys/devices/system"), &online),
+            topology,
             online,
             allowed,
             claimed: BTreeSet::new(),
@@ -108,6 +110,16 @@ fn topology_in(system: &Path, online: &BTreeSet<CoreId>) -> Topology {
         numa: cores("node/online".into()).into_iter().flat_map(of_node).collect_tree(),
         isolated: cores("cpu/isolated".into()).into_iter().collect_tree(),
     }
+}
+
+/// Returns the cores of the cpuset partition that the first of the nested `groups` lies in, if that is an isolated one.
+fn isolated_partition(groups: &[PathBuf]) -> Vec<CoreId> {
+    let cores_if_root = |group: &PathBuf| match text(group.join("cpuset.cpus.partition"))?.trim() {
+        "isolated" => parse_cores(text(group.join("cpuset.cpus.effective"))?.trim()),
+        "root" => Some(Vec::new()),
+        _ => None,
+    };
+    groups.iter().find_map(cores_if_root).unwrap_or_default()
 }
 
 /// Returns the name of this host, or of the container.
@@ -311,6 +323,23 @@ mod tests {
         assert!(HostCpus::detect().0.claimed.contains(&core));
         claims.keep(&CorePlan { control: None, shards: vec![None], pinned: false, because: "" });
         assert!(claims.held.is_empty());
+    }
+
+    #[test]
+    fn the_nearest_valid_cpuset_partition_says_whether_cores_are_isolated() {
+        let cores = |kinds: [&str; 2]| {
+            let groups =
+                [("inner", kinds[0], "2\n"), ("outer", kinds[1], "2-3\n")].map(|(name, kind, cores)| {
+                    folder(name, &[("cpuset.cpus.partition", kind), ("cpuset.cpus.effective", cores)])
+                });
+            let cores = isolated_partition(&groups).len();
+            groups.iter().for_each(|group| fs::remove_dir_all(group).unwrap());
+            cores
+        };
+        assert_eq!(cores(["isolated\n", "root\n"]), 1);
+        assert_eq!(cores(["member\n", "isolated\n"]), 2);
+        assert_eq!(cores(["root\n", "isolated\n"]), 0);
+        assert_eq!(cores(["isolated invalid (Parent is not a partition root)\n", "member\n"]), 0);
     }
 
     #[test]

@@ -156,6 +156,12 @@ pub fn load(sources: &Sources) -> Result<LoadedConfig, Problems> {
     load_on(super::host::host_name(), sources)
 }
 
+/// Like [`load`], for a program that may set the cluster's secret afterwards.
+pub(super) fn load_without_secret(sources: &Sources) -> Result<LoadedConfig, Problems> {
+    LayerReader { awaits_secret: true, ..LayerReader::of(super::host::host_name(), sources) }
+        .finish_with_profile()
+}
+
 /// Checks each key and value, but not whether they contradict each other.
 pub fn check_values(sources: &Sources) -> Result<(), Problems> {
     let mut reader = LayerReader::of(super::host::host_name(), sources);
@@ -344,6 +350,7 @@ struct KeyAssignment {
 struct LayerReader {
     /// Whether more keys will be set, which may resolve contradictions.
     is_incomplete: bool,
+    awaits_secret: bool,
     /// The name of the host that the configuration is for.
     host: Option<String>,
     assignments: Vec<KeyAssignment>,
@@ -589,7 +596,9 @@ impl LayerReader {
         // A key whose value was refused still has its value from a lower layer, which is not what
         // the user wants. So contradictions are only looked for when every value was accepted.
         if self.problems.is_empty() && !self.is_incomplete {
-            for (keys, message) in config.conflicts() {
+            let mut conflicts = config.conflicts();
+            conflicts.retain(|(keys, _)| !(self.awaits_secret && *keys == super::forming::NO_SECRET));
+            for (keys, message) in conflicts {
                 // A contradiction is reported at the latest layer that sets
                 // one of its keys, because its author can still change that.
                 let blamed = keys.iter().filter_map(|path| key_index(path)).map(|key| &origins[key]).max();

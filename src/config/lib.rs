@@ -28,6 +28,7 @@ pub mod layers;
 pub mod listeners;
 mod memory;
 mod mirror;
+mod paths;
 mod peers;
 mod redaction;
 #[cfg(all(test, feature = "metrics"))]
@@ -137,6 +138,8 @@ pub struct Config {
     pub profile: Option<Profile>,
     /// Memory limit of the whole node in bytes. `None` means the limit of its host or container.
     pub memory_bytes: Option<u64>,
+    /// Whether the start raises the soft limit on open files of the whole process to its hard limit.
+    pub raise_file_limit: bool,
     /// The node's identity and addresses, the cluster's protocols, and topic defaults.
     pub cluster: Cluster,
     /// The cluster's shared secret, and the settings for TLS, logins and ACLs.
@@ -576,6 +579,7 @@ impl Default for Config {
         Self {
             profile: None,
             memory_bytes: None,
+            raise_file_limit: true,
             cluster: Cluster {
                 node_id: NodeId(1),
                 mode: Mode::Standalone,
@@ -751,12 +755,13 @@ impl Config {
     }
 
     /// Reads the text of a configuration file, as `highwater serve --config` does. Environment variables are ignored.
+    /// The file need not have the cluster's secret, which the program can set before the start.
     ///
     /// # Errors
     /// Returns every problem found in `text`, each with its line number.
     pub fn from_yaml(text: &str) -> Result<Self, Problems> {
         let sources = Sources { file: Some(("the configuration".into(), text.into())), ..Sources::default() };
-        load(&sources).map(|loaded| loaded.config)
+        layers::load_without_secret(&sources).map(|loaded| loaded.config)
     }
 
     /// Finds keys whose values are valid individually but contradict each other. Each entry names

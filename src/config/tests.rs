@@ -384,6 +384,16 @@ fn a_node_that_listens_on_every_address_advertises_the_name_of_its_host() {
 }
 
 #[test]
+fn a_program_may_set_the_secret_after_it_has_read_the_file() {
+    // The name of this host may be one that cannot be advertised.
+    let file = include_str!("rivven-cluster.yaml").replace("0.0.0.0", "10.0.0.1");
+    let mut config = Config::from_yaml(&file).unwrap();
+    assert!(check(&config).unwrap_err().to_string().contains("needs a secret"));
+    config.security.cluster_secret = Secret::new(b"0123456789abcdef");
+    check(&config).unwrap();
+}
+
+#[test]
 fn the_file_of_the_model_system_loads_as_it_stands() {
     let secret = vec![env("HIGHWATER_SECURITY_CLUSTER_SECRET", "0123456789abcdef")];
     let file = include_str!("rivven-cluster.yaml");

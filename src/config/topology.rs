@@ -14,7 +14,7 @@ pub struct Topology {
     pub physical: BTreeMap<CoreId, CoreId>,
     /// The NUMA node of each core.
     pub numa: BTreeMap<CoreId, u16>,
-    /// The cores on which the kernel runs only threads that are pinned there (`isolcpus`).
+    /// The cores on which the kernel runs only threads that are pinned there (`isolcpus`, or an isolated cpuset partition).
     pub isolated: BTreeSet<CoreId>,
 }
 
@@ -26,14 +26,27 @@ impl Topology {
         if isolated.is_empty() { usable.to_vec() } else { isolated }
     }
 
+    /// Returns the first thread of the physical core.
+    pub(super) fn physical(&self, core: CoreId) -> CoreId {
+        *self.physical.get(&core).unwrap_or(&core)
+    }
+
     /// Chooses cores for `count` shards. Isolated cores come first. Then a physical core of its own counts, and then the
-    /// control core's NUMA node. Shards with neighbouring numbers share a NUMA node.
-    pub(super) fn choose(&self, usable: &[CoreId], control: CoreId, count: usize) -> Vec<CoreId> {
+    /// control core's NUMA node. Shards with neighbouring numbers share a NUMA node. The `kept` cores have busy threads too.
+    pub(super) fn choose(
+        &self,
+        usable: &[CoreId],
+        control: CoreId,
+        kept: &[CoreId],
+        count: usize,
+    ) -> Vec<CoreId> {
         let numa = |core: &CoreId| self.numa.get(core);
-        let physical = |core: CoreId| *self.physical.get(&core).unwrap_or(&core);
-        let mut threads = BTreeMap::from([(physical(control), 1)]);
+        let mut threads = BTreeMap::new();
+        for &core in kept.iter().chain([&control]) {
+            *threads.entry(self.physical(core)).or_default() += 1;
+        }
         let rank = |&core: &CoreId| {
-            let siblings: &mut u32 = threads.entry(physical(core)).or_default();
+            let siblings: &mut u32 = threads.entry(self.physical(core)).or_default();
             *siblings += 1;
             (!self.isolated.contains(&core), *siblings, numa(&core) != numa(&control), numa(&core), core)
         };
@@ -70,6 +83,15 @@ mod tests {
         assert_eq!(plan(&host(), Some(3)), (0, vec![4, 8, 12]));
         assert_eq!(plan(&host(), Some(7)), (0, vec![4, 8, 12, 2, 6, 10, 14]));
         assert_eq!(plan(&host(), None).1.len(), 15);
+    }
+
+    #[test]
+    fn the_siblings_of_the_program_and_the_client_thread_come_last() {
+        let (program, client) = (Some(vec![CoreId(1), CoreId(4)]), Some(CoreId(8)));
+        let cores = Cores { shard_count: Some(4), program, client, ..Cores::default() };
+        let plan = CorePlan::resolve(&cores, &host()).unwrap();
+        assert_eq!(plan.control, Some(CoreId(2)));
+        assert_eq!(plan.shards, [12, 6, 10, 14].map(|core| Some(CoreId(core))));
     }
 
     #[test]

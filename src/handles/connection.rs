@@ -521,7 +521,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let peer = Peer::Address(listener.local_addr().unwrap().to_string());
         std::thread::spawn(move || listener.incoming().take(2).for_each(|stream| _ = serve(stream.unwrap())));
-        let world: Arc<dyn World> = Arc::new(Process::without_node(Default::default(), Default::default()));
+        let world: Arc<dyn World> =
+            Arc::new(Process::without_node(Default::default(), Default::default()).unwrap());
         let (options, own) = (ConnectionOptions { writes_inline, overdue: None }, Arc::clone(&world));
         PipelinedConnection::new(&world, options, Box::new(move || own.dial(peer.clone())))
     }

@@ -8,6 +8,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::Stream;
+use highwater_base::fork::Owner;
+use highwater_base::handle::on_any_thread;
 use highwater_shards::ids::NodeId;
 use tokio::sync::watch;
 
@@ -87,14 +89,20 @@ impl Stream for Events {
 type ImageReceiver = watch::Receiver<Arc<Image>>;
 
 /// Waits for metadata that a receiver has not seen.
-pub(super) struct ImageWatcher(Pin<Box<dyn Future<Output = (bool, ImageReceiver)> + Send + Sync>>);
+pub(super) struct ImageWatcher(Pin<Box<dyn Future<Output = (bool, ImageReceiver)> + Send + Sync>>, Owner);
 
 impl ImageWatcher {
     pub fn new(mut images: ImageReceiver) -> Self {
-        Self(Box::pin(async move { (images.changed().await.is_ok(), images) }))
+        Self(
+            Box::pin(on_any_thread(async move { (images.changed().await.is_ok(), images) })),
+            Owner::default(),
+        )
     }
 
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Arc<Image>>> {
+        if self.1.is_parent() {
+            return Poll::Ready(Err(Error::stopped()));
+        }
         let (is_running, mut images) = std::task::ready!(self.0.as_mut().poll(cx));
         let image = Arc::clone(&images.borrow_and_update());
         *self = Self::new(images);

@@ -9,6 +9,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _};
+use highwater_base::fork::Owner;
+use highwater_base::handle::on_any_thread;
 use highwater_shards::ids::{NodeId, ProducerEpoch, ProducerId};
 use highwater_shards::reactor::outside::Gate;
 use highwater_shards::round_trip::RoundTrip;
@@ -45,7 +47,11 @@ pub fn asking<C: Send + 'static, Q: 'static, A: Send + 'static>(
     commands: mpsc::Sender<C>,
     command: fn(Q, oneshot::Sender<A>) -> C,
 ) -> Ask<Q, A> {
+    let owner = Owner::default();
     Box::new(move |question| {
+        if owner.is_parent() {
+            return Box::pin(async { None });
+        }
         let (reply, answer) = oneshot::channel();
         let (commands, command) = (commands.clone(), command(question, reply));
         Box::pin(async move {
@@ -134,6 +140,12 @@ impl HandleEnv {
         self.remote.as_ref().map_or(Duration::ZERO, |remote| remote.round_trip.borrow().slack())
     }
 
+    /// Whether this process is a forked child of the engine's. It has none of the threads, and any lock may be held for good.
+    #[inline]
+    pub fn is_inherited(&self) -> bool {
+        self.stop.owner.is_parent()
+    }
+
     pub fn may_block(&self) -> bool {
         self.world.may_block()
     }
@@ -163,8 +175,9 @@ impl HandleEnv {
     /// not block makes do with a topic that is known.
     pub fn load_topic_blocking(&self, topic: &str) -> Result<()> {
         match &self.remote {
+            _ if self.is_inherited() => Err(Error::stopped()),
             Some(remote) if self.may_block() || self.partitions(topic) == 0 => {
-                block_on(remote.look_up(Some(topic)))
+                block_on(on_any_thread(remote.look_up(Some(topic))))
             }
             _ => Ok(()),
         }
@@ -172,6 +185,9 @@ impl HandleEnv {
 
     /// Like [`Self::load_topic_blocking`], without blocking.
     pub async fn load_topic(&self, topic: &str) -> Result<()> {
+        if self.is_inherited() {
+            return Err(Error::stopped());
+        }
         let Some(remote) = &self.remote else { return Ok(()) };
         remote.look_up(Some(topic)).await
     }
@@ -277,11 +293,14 @@ impl HandleEnv {
 
     /// Whether this engine's node has stopped.
     pub fn has_stopped(&self) -> bool {
-        self.images.has_changed().is_err()
+        self.images.has_changed().is_err() || self.is_inherited()
     }
 
     /// Returns the outcome of `future`, or an error as soon as the engine has stopped.
     pub async fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
+        if self.is_inherited() {
+            return Err(Error::stopped());
+        }
         let mut images = self.images.clone();
         tokio::select! {
             biased;

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use crossbeam_queue::ArrayQueue;
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::reactor::outside::Answers;
 use highwater_shards::reactor::passing::SpillQueue;
@@ -20,14 +19,14 @@ pub(super) trait InboxOwner: Send + Sync {
 /// Queues responses until the producer or consumer that sent the requests processes them.
 pub(super) struct ResponseInbox {
     answers: SpillQueue<(Token, Answer)>,
-    spent_lists: ArrayQueue<Vec<Bytes>>,
+    spent_lists: SpillQueue<Vec<Bytes>>,
     has_ended: AtomicBool,
     owner: Weak<dyn InboxOwner>,
 }
 
 impl ResponseInbox {
     pub fn new(owner: Weak<dyn InboxOwner>, slots: usize) -> Arc<Self> {
-        let (answers, spent_lists) = (SpillQueue::new(slots), ArrayQueue::new(slots));
+        let (answers, spent_lists) = (SpillQueue::new(slots), SpillQueue::new(slots));
         Arc::new(Self { answers, spent_lists, has_ended: AtomicBool::new(false), owner })
     }
 
@@ -38,7 +37,7 @@ impl ResponseInbox {
     /// Leaves the emptied list of a read to the thread of the next answer. With glibc's allocator, freeing the memory of
     /// another thread takes that thread's lock.
     pub fn give_back(&self, list: Vec<Bytes>) {
-        let _ = self.spent_lists.push(list);
+        let _ = self.spent_lists.try_push(list);
     }
 
     /// Whether a shard has stopped. If so, some responses may never arrive.

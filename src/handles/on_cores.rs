@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use highwater_base::blocking::BlockingPool;
 use highwater_fronts::{Protocol, ShardExtensions};
 use highwater_host::{Guest, QueuesGuest, ServicesGuest, ShardHost};
 use highwater_queues::QueueLimits;
@@ -105,15 +106,16 @@ impl OnCores {
     }
 
     pub fn prepare(&self, settings: &ExtensionSettings) -> Result<PreparedExtensions, Failure> {
-        let resident = self.resident.as_ref().map(|prepare| prepare(settings));
-        let resident = resident.transpose().map_err(|error| {
-            Failure::new(
-                ExitStatus::Environment,
-                format!("cannot start the thread that saves residents: {error}"),
-            )
-        })?;
+        let start_threads = || {
+            let resident = self.resident.as_ref().map(|prepare| prepare(settings)).transpose()?;
+            let has_services = !self.services.is_empty();
+            let snapshots = has_services.then(|| BlockingPool::start("engine-snapshot", settings.helpers));
+            Ok((resident, snapshots.transpose()?))
+        };
+        let (resident, snapshots) = (settings.helpers.run(start_threads).and_then(|started| started))
+            .map_err(|error| Failure::new(ExitStatus::Environment, error.to_string()))?;
         let (waiting, resident) = resident.unzip();
-        let hosts = HostsShared::new(settings.data_dir.clone(), settings.shards, settings.helpers);
+        let hosts = HostsShared::new(settings.data_dir.clone(), settings.shards, snapshots);
         let tails = Arc::default();
         let listening = self.protocols.iter().enumerate().map(|(index, protocol)| match protocol {
             ProtocolListener::Front(protocol) => protocol.clone(),
@@ -158,11 +160,6 @@ impl OnCores {
             services: self.services.keys().cloned().collect_tree(),
         };
         Ok((extensions, waiting, hosts))
-    }
-
-    /// Whether code that runs on the shards has handles.
-    pub fn uses_handles(&self) -> bool {
-        !self.services.is_empty() || self.protocols.iter().any(|of| matches!(of, ProtocolListener::Tasks(_)))
     }
 
     /// Lets hosts and protocols begin. Returns for each service whether its topics are there.

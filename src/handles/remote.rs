@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_base::CoreId;
+use highwater_base::handle::on_any_thread;
 use highwater_shards::ids::NodeId;
 
 use super::handle_env::HandleEnv;
@@ -72,7 +73,7 @@ impl RemoteBuilder {
     /// # Errors
     /// When none does, or the login is refused.
     pub fn connect(self) -> Result<Remote> {
-        block_on(self.connect_async())
+        block_on(on_any_thread(self.connect_async()))
     }
 
     /// Like [`Self::connect`], without blocking.
@@ -88,13 +89,10 @@ impl RemoteBuilder {
             (placement.client, placement.helpers, placement.background) =
                 (CoreMask::of([&core]), others, others);
         }
-        let process = Arc::new(Process::without_node(self.access, placement));
-        if !process.start_threads() {
-            return Pending::ready(Err(Error::new(
-                ErrorKind::Environment,
-                "the client cannot start its thread",
-            )));
-        }
+        let process = match Process::without_node(self.access, placement) {
+            Ok(process) => Arc::new(process),
+            Err(error) => return Pending::ready(Err(Error::new(ErrorKind::Environment, error.to_string()))),
+        };
         let env = start(Arc::clone(&process) as _, self.addresses);
         if self.polls {
             process.poll_client(env.images.clone());
@@ -218,6 +216,9 @@ fn about_service(error: Error, name: &str) -> Error {
 }
 
 pub fn close(env: &Arc<HandleEnv>) -> Pending<()> {
+    if env.is_inherited() {
+        return Pending::ready(Err(Error::stopped()));
+    }
     let (remote, outcome) = (env.remote.as_ref().expect("it has no node"), SharedOutcome::default());
     if remote.closed.set(outcome.clone()).is_ok() {
         let (own, finished, end) = (Arc::clone(env), env.stop.finish(&env.world), Arc::clone(&remote.end));

@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use highwater_base::fork::Owner;
+use highwater_base::handle::on_any_thread;
 
 use super::timer::Sleep;
 use super::world::World;
@@ -35,6 +37,8 @@ pub(super) enum Undone {
 }
 
 pub struct OrderlyStop {
+    /// For a forked child, the engine has stopped.
+    pub(crate) owner: Owner,
     /// Changes only under the lock of `open`.
     has_begun: AtomicBool,
     timeout_ms: AtomicU64,
@@ -44,13 +48,18 @@ pub struct OrderlyStop {
 impl Default for OrderlyStop {
     fn default() -> Self {
         let timeout_ms = AtomicU64::new(TIMEOUT.as_millis() as u64);
-        Self { has_begun: AtomicBool::new(false), timeout_ms, open: Mutex::default() }
+        Self {
+            owner: Owner::default(),
+            has_begun: AtomicBool::new(false),
+            timeout_ms,
+            open: Mutex::default(),
+        }
     }
 }
 
 impl OrderlyStop {
     pub fn has_begun(&self) -> bool {
-        self.has_begun.load(Ordering::SeqCst)
+        self.has_begun.load(Ordering::SeqCst) || self.owner.is_parent()
     }
 
     pub fn set_timeout(&self, time: Duration) {
@@ -59,6 +68,9 @@ impl OrderlyStop {
 
     /// Has the stop wait for `work`. Fails if the stop has begun.
     pub(crate) fn register(&self, work: &Arc<impl AcceptedWork + 'static>) -> Result<()> {
+        if self.owner.is_parent() {
+            return Err(Error::stopped());
+        }
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if self.has_begun() {
             return Err(Error::stopped());
@@ -125,7 +137,7 @@ impl SharedOutcome {
     pub fn get(&self) -> impl Future<Output = Result<()>> + Send + use<> {
         let mut known = self.0.subscribe();
         async move {
-            let outcome = known.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
+            let outcome = on_any_thread(async { known.wait_for(Option::is_some).await.ok()?.clone() }).await;
             outcome.unwrap_or_else(|| Err(Error::stopped()))
         }
     }

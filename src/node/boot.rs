@@ -12,7 +12,7 @@ use std::time::Duration;
 
 #[cfg(feature = "metrics")]
 use highwater_admin::LocalQueryHandler;
-use highwater_shards::reactor::boot::Executors;
+use highwater_shards::reactor::boot::{Executors, raise_open_files};
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::reactor::outside::Gate;
@@ -78,7 +78,7 @@ pub fn plan_cores(loaded: &LoadedConfig) -> Result<(CorePlan, CoreClaims), Failu
     }
     let mut claims = host.claim();
     let has_journal = |shard| loaded.config.storage.data_dir.join(DataDir::journal_name(shard)).exists();
-    let plan = shard_count::plan(&loaded.config, &host, ProcessLimits::of_process())
+    let plan = shard_count::plan(&loaded.config, &host, ProcessLimits::of_process(&loaded.config))
         .and_then(|plan| shard_count::spare_cores(plan, wanted, &host, has_journal))
         .map_err(|e| Failure::new(ExitStatus::Environment, e.to_string()))?;
     let (shards, cores) = (plan.shards.len(), host.usable(wanted).len());
@@ -194,12 +194,16 @@ pub(crate) fn boot_extended(
     extensions: &ShardExtensions,
     executors: Option<Executors>,
 ) -> Result<(Node, Incarnation), NodeError> {
+    let config = &config.clone().with_absolute_paths();
+    if config.raise_file_limit {
+        raise_open_files();
+    }
     CoreMask::of(&thread_cores(config, plan).start)
         .run(|| boot_on_this_thread(config, plan, extensions, executors))
         .map_err(no_thread)?
 }
 
-fn no_thread(error: std::io::Error) -> NodeError {
+pub(crate) fn no_thread(error: std::io::Error) -> NodeError {
     NodeError::Resources(error.to_string())
 }
 
@@ -228,7 +232,7 @@ fn boot_on_this_thread(
     if let Some(why) = memory.too_little() {
         return Err(NodeError::Memory(why));
     }
-    if let Some(why) = ProcessLimits::of_process().too_few_files() {
+    if let Some(why) = ProcessLimits::of_process(config).too_few_files() {
         return Err(NodeError::Resources(why));
     }
     highwater_base::info!("memory: {}", memory.summary());

@@ -17,9 +17,10 @@ pub(super) struct ProcessLimits {
 }
 
 impl ProcessLimits {
-    pub fn of_process() -> Self {
-        // The start raises the soft limit to the hard one.
-        Self { memory_bytes: memory_limit(), open_files: getrlimit(Resource::Nofile).maximum }
+    pub fn of_process(config: &Config) -> Self {
+        let files = getrlimit(Resource::Nofile);
+        let open_files = if config.raise_file_limit { files.maximum } else { files.current };
+        Self { memory_bytes: memory_limit(), open_files }
     }
 
     /// Returns an error message if even the smallest node would wait for descriptors for ever.
@@ -63,7 +64,9 @@ pub(super) fn spare_cores(
     let most = (usable - usable.div_ceil(SHARDS_PER_SPARE_CORE + 1)).max(1);
     // Isolated cores are meant for shards, and the kernel would move no chore there.
     let is_isolated = plan.shards.iter().flatten().any(|core| host.topology.isolated.contains(core));
-    let is_chosen = cores.shards.is_some() || cores.shard_count.is_some() || is_isolated;
+    // A node may be older than the isolation of its cores, or than a release that sees it.
+    let has_spared = has_journal(ShardId(most as u16 - 1)) && !has_journal(ShardId(most as u16));
+    let is_chosen = cores.shards.is_some() || cores.shard_count.is_some() || (is_isolated && !has_spared);
     if is_chosen || count <= most || has_journal(ShardId(count as u16 - 1)) {
         return Ok(plan);
     }
@@ -110,6 +113,17 @@ mod tests {
         }
         assert_eq!(shards(&Cores::pinned(0, 1..32), 32, 0), 31);
         assert_eq!(shards(&Cores { shard_count: Some(31), ..auto }, 32, 0), 31);
+    }
+
+    #[test]
+    fn a_node_keeps_its_shards_when_its_cores_turn_out_to_be_isolated() {
+        let (auto, mut host) = (Cores::default(), HostCpus::of(16));
+        host.topology.isolated = host.online.clone();
+        let shards = |journals: usize| {
+            let plan = CorePlan::resolve(&auto, &host).unwrap();
+            spare_cores(plan, &auto, &host, |shard| usize::from(shard.0) < journals).unwrap().shards.len()
+        };
+        assert_eq!([0, 14, 15].map(shards), [15, 14, 15]);
     }
 
     #[test]

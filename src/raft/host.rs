@@ -7,7 +7,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use highwater_base::task::spawn_blocking;
+use highwater_base::blocking::spawn_blocking;
 use tokio::sync::oneshot;
 
 pub use super::log::LogWriter;
@@ -65,14 +65,14 @@ pub(super) async fn retry_while_disk_full<T: Send + 'static>(
     }
 }
 
-/// Workers that use real threads. The log writer gets a thread of its own. All other operations run on the runtime's
-/// blocking threads.
+/// Workers that use real threads. The log writer gets a thread of its own. All other operations run in the calling
+/// thread's pool.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ThreadWorkers;
 
 impl Workers for ThreadWorkers {
     fn start_log(&self, writer: LogWriter) -> io::Result<Box<dyn Any>> {
-        let thread = std::thread::Builder::new().name("hw-raft-log".into()).spawn(move || writer.run())?;
+        let thread = highwater_shards::threads::spawn("hw-raft-log", move || writer.run())?;
         Ok(Box::new(LogThread(Some(thread))))
     }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use highwater_base::blocking::BlockingPool;
 use highwater_shards::handoff::Handoff;
 use highwater_shards::ids::{ConnId, RegistrationEpoch, Revision, ShardId};
 use highwater_shards::mail::{FromControl, ToControl, Token};
@@ -101,13 +102,12 @@ pub fn run(
     start_admin: StartAdmin,
 ) -> Result<(), NodeError> {
     let failed = |error: &dyn std::fmt::Display| NodeError::Resources(error.to_string());
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    // A new thread inherits the affinity of its creator. Threads
-    // that wait for the disk must not be pinned to the control core.
-    builder.on_thread_start(move || pin.helpers.apply());
-    let runtime = builder.enable_all().build().map_err(|error| failed(&error))?;
-    let local = tokio::task::LocalSet::new();
-    local.block_on(&runtime, async move {
+    // Threads that wait for the disk must not be pinned to the control core.
+    let pool = BlockingPool::start("control-call", pin.helpers).map_err(|error| failed(&error))?;
+    pool.enter();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| failed(&error))?;
+    let ended = tokio::task::LocalSet::new().block_on(&runtime, async move {
         pin.hold();
         let cluster = start_admin(ClusterDriver::new(setup, pin)?)?;
         #[cfg(feature = "tls")]
@@ -120,7 +120,10 @@ pub fn run(
         // Outside of a task, the loop would poll all its channels whenever any other task wakes.
         let ended = tokio::task::spawn_local(ControlLoop::new(core, cluster, logins)?.run()).await;
         ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
-    })
+    });
+    drop(runtime);
+    pool.join();
+    ended
 }
 
 /// A [`Snapshot`] request that is still waiting for the shards' counters.

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use highwater_base::task::spawn_blocking;
+use highwater_base::blocking::spawn_blocking;
 use tokio::sync::oneshot;
 
 use super::Snapshot;

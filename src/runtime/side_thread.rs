@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use highwater_base::blocking::BlockingPool;
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
 use tokio::sync::mpsc;
@@ -19,18 +20,24 @@ pub(super) fn enter(gates: &[Gate]) -> (Vec<Visitor>, AnswerInbox) {
     (gates.iter().enumerate().map(enter).collect(), inbox)
 }
 
-/// Starts a thread that yields to the shards, as do the threads that it starts.
-pub(super) fn spawn(
-    name: &str,
+/// Starts a thread that yields to the shards, as do the threads that it starts. It runs what `prepare` returns, with a
+/// pool of the second of the `names` for its blocking calls.
+pub(super) fn spawn<F: FnOnce() + Send + 'static>(
+    names: [&'static str; 2],
     cores: &[CoreId],
-    run: impl FnOnce() + Send + 'static,
+    prepare: impl FnOnce() -> std::io::Result<F> + Send,
 ) -> std::io::Result<()> {
-    let run = move || {
+    let cores = CoreMask::of(cores);
+    cores.run(|| {
         // Where this is not allowed, the thread only competes with the shards.
         _ = rustix::process::nice(10);
-        run();
-    };
-    CoreMask::of(cores).spawn(name, run).map(drop)
+        let (run, pool) = (prepare()?, BlockingPool::start(names[1], cores)?);
+        let run = move || {
+            pool.enter();
+            run();
+        };
+        cores.spawn(names[0], run).map(drop)
+    })?
 }
 
 struct ShardAnswerSender(usize, mpsc::UnboundedSender<(usize, Token, Answer)>);

@@ -1,12 +1,13 @@
 //! Commands, queries and answers as bytes, by rkyv.
 
+use std::cell::Cell;
 use std::num::NonZeroUsize;
 use std::sync::LazyLock;
 
-use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
+use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator, to_bytes_in_with_alloc};
 use rkyv::bytecheck::CheckBytes;
 use rkyv::rancor::Failure;
-use rkyv::ser::allocator::ArenaHandle;
+use rkyv::ser::allocator::{Arena, ArenaHandle};
 use rkyv::util::AlignedVec;
 use rkyv::validation::Validator;
 use rkyv::validation::archive::ArchiveValidator;
@@ -21,6 +22,10 @@ pub const LARGE_BYTES_MAX: usize = 8 << 20;
 pub(crate) const REPLY_BYTES_MAX: usize = 8 << 20;
 /// How deeply a message may nest. The check recurses, so a client could overflow the stack without a limit.
 const DEPTH_MAX: Option<NonZeroUsize> = NonZeroUsize::new(64);
+
+thread_local! {
+    static ARENA: Cell<Option<Arena>> = const { Cell::new(None) };
+}
 
 /// A command, query or answer: any type that derives `rkyv::Archive` and `rkyv::Serialize`. `Vec<u8>` is one, for a
 /// format of your own.
@@ -41,7 +46,11 @@ where
 {
     fn encode(&self, buffer: &mut AlignedVec) {
         buffer.clear();
-        let written = rkyv::api::high::to_bytes_in::<_, Failure>(self, std::mem::take(buffer));
+        // rkyv's own arena panics on a thread that is ending.
+        let mut arena = ARENA.try_with(Cell::take).ok().flatten().unwrap_or_default();
+        let written = to_bytes_in_with_alloc::<_, _, Failure>(self, std::mem::take(buffer), arena.acquire());
+        arena.shrink();
+        let _ = ARENA.try_with(|kept| kept.set(Some(arena)));
         *buffer = written.expect("rkyv can serialize the message");
     }
 
@@ -77,8 +86,11 @@ const UNALIGNED: u8 = 1 << 5;
 
 /// Returns the format in which this program's rkyv writes. Any crate of the program can change it with a feature.
 pub fn format() -> u8 {
-    static IS_BIG: LazyLock<bool> =
-        LazyLock::new(|| rkyv::to_bytes::<Failure>(&1u16).is_ok_and(|bytes| bytes[0] == 0));
+    static IS_BIG: LazyLock<bool> = LazyLock::new(|| {
+        let mut bytes = AlignedVec::new();
+        1u16.encode(&mut bytes);
+        bytes[0] == 0
+    });
     size_of::<Archived<usize>>() as u8
         | if *IS_BIG { BIG_ENDIAN } else { 0 }
         | if align_of::<Archived<u32>>() == 1 { UNALIGNED } else { 0 }

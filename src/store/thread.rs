@@ -166,7 +166,7 @@ impl UnstartedStore {
             events: Box::new(events),
             was_refused: Arc::clone(&was_refused),
         };
-        let thread = std::thread::Builder::new().name("hw-store".into()).spawn(move || writer.run(&inbox));
+        let thread = highwater_shards::threads::spawn("hw-store", move || writer.run(&inbox));
         let thread = thread.map_err(|error| io_error(&file, &error))?;
         let store = Store { work: Some(work), thread: Some(thread), was_refused };
         Ok(OpenedStore { identity, placements, arrivals, store })

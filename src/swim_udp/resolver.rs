@@ -161,7 +161,7 @@ impl Drop for NameResolver {
 async fn look_up(names: Vec<HostPort>) -> Vec<Vec<SocketAddr>> {
     let mut all = Vec::with_capacity(names.len());
     for name in names {
-        let found = tokio::net::lookup_host((name.host.as_str(), name.port)).await;
+        let found = highwater_base::blocking::lookup_host(&name.host, name.port).await;
         all.push(match found {
             Ok(found) => found.take(ADDRESSES_PER_NAME_MAX).collect(),
             Err(error) => {

@@ -19,6 +19,7 @@ mod damage;
 mod disk;
 mod embedded;
 mod groups;
+mod guest;
 mod harness;
 mod kill;
 mod manual;

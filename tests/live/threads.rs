@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
-use std::process::Command;
 use std::time::Duration;
 
 use highwater::api::Compression;
@@ -13,10 +12,8 @@ use highwater::{Caller, Config, Core, Cores, Engine, Group, Partition, Record, R
 use rustix::process::{Pid, getpid};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
+use crate::harness::own_process::is_alone;
 use crate::node::{Home, wait_for};
-
-/// Is set in the process that runs a single test.
-const IS_ALONE: &str = "LIVE_TEST_IS_ALONE";
 
 /// The threads that an engine has after [`start`] and [`use_handles`].
 const EXPECTED: [&str; 10] = [
@@ -34,20 +31,6 @@ const EXPECTED: [&str; 10] = [
 
 /// The threads that have done work by then, so they have had the time to move.
 const SETTLED: [&str; 3] = ["engine-client", "hw-raft-log", "hw-store"];
-
-/// Whether the calling test has its process to itself. If not, this runs the test again in such a process.
-pub fn is_alone() -> bool {
-    if std::env::var_os(IS_ALONE).is_some() {
-        return true;
-    }
-    let (mut alone, test) = (Command::new(std::env::current_exe().unwrap()), std::thread::current());
-    let output =
-        alone.args(["--exact", "--nocapture", test.name().unwrap()]).env(IS_ALONE, "1").output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    println!("{said}");
-    assert!(output.status.success() && said.contains(" 1 passed"));
-    false
-}
 
 /// A process before its engine starts.
 struct Program {
@@ -111,11 +94,11 @@ impl Program {
         self.assert_places(|name, cores| match name {
             "control" => cores == only(self.first),
             "shard-0" => cores == only(self.last),
-            "bucket" | "mirror" | "engine-batches" => cores == background,
+            _ if ["bucket", "mirror", "engine-batches"].iter().any(|kind| name.starts_with(kind)) => {
+                cores == background
+            }
             "file-background" => cores == helpers,
             _ if name.starts_with("file-") => cores == files,
-            // The blocking pools of `control` and `bucket` have one name.
-            _ if name.starts_with("tokio-") => cores == helpers || cores == background,
             _ => cores == helpers,
         });
     }
@@ -170,7 +153,7 @@ fn start(home: &Home, cores: Cores) -> Engine {
     Engine::start(config.resident(|_| Idle)).unwrap()
 }
 
-/// A lingering record needs `engine-alarm`, a compressed one `engine-batches`, and a member of a group `engine-client`.
+/// A lingering record uses `engine-alarm`, a compressed one `engine-batches`, and a member of a group `engine-client`.
 fn use_handles(engine: &Engine) -> Group {
     engine.create_topic(Topic::new("t").partitions(1)).wait().unwrap();
     let producer =

@@ -130,8 +130,8 @@ impl Executors {
                 return Ok(None);
             }
         };
-        let thread = std::thread::Builder::new().name(format!("shard-{}", start.shard));
-        thread.spawn(move || run(start)).map(Some).map_err(|error| StartError::Resources { error })
+        let thread = crate::threads::spawn(&format!("shard-{}", start.shard), move || run(start));
+        thread.map(Some).map_err(|error| StartError::Resources { error })
     }
 }
 
@@ -276,10 +276,12 @@ pub fn start_on<M: Machine + 'static>(
     executors: &Executors,
     setups: Vec<ShardSetup<M>>,
 ) -> Result<Shards<M::Front>, StartError> {
+    raise_open_files();
     start_with(executors, executors.backend(None)?.0, setups)
 }
 
-/// Starts all shards like [`start_on`], on a back end that [`Executors::backend`] has returned.
+/// Starts all shards like [`start_on`], on a back end that [`Executors::backend`] has returned. It leaves the limit
+/// on open files as it is.
 ///
 /// # Errors
 ///
@@ -304,7 +306,8 @@ pub fn start_with<M: Machine + 'static>(
     }
     let count = setups.len();
     let spare_core = std::thread::available_parallelism().is_ok_and(|cores| cores.get() > count);
-    let limit = raise_open_files();
+    let limit =
+        getrlimit(Resource::Nofile).current.map_or(usize::MAX, |n| n.try_into().unwrap_or(usize::MAX));
     let shares = DescriptorShares::of(limit, count, setups.iter().map(|setup| setup.open_files_max).sum());
     let permits = Arc::new(DescriptorPermits::new(shares, limit));
     let (sockets, addresses) = bind_all(&setups, shares.backlog)?;
@@ -335,8 +338,8 @@ pub fn start_with<M: Machine + 'static>(
             device_handle: DeviceHandle { device: Arc::clone(device), doorbells: Arc::clone(&doorbells) },
             shard: setup.shard,
             core: setup.core,
-            journal_dir: setup.journal_dir,
-            partitions_dir: setup.partitions_dir,
+            journal_dir: std::path::absolute(&setup.journal_dir).unwrap_or(setup.journal_dir),
+            partitions_dir: std::path::absolute(&setup.partitions_dir).unwrap_or(setup.partitions_dir),
             open_files_max: setup.open_files_max.min(shares.files_of_shard),
             permits: Arc::clone(&permits),
             listeners,
@@ -408,16 +411,10 @@ impl Drop for StartingShard {
     }
 }
 
-/// Raises the soft limit on open files to the hard limit. Returns the limit that then applies.
-fn raise_open_files() -> usize {
-    let mut limit = getrlimit(Resource::Nofile);
-    if limit.current < limit.maximum || (limit.maximum.is_none() && limit.current.is_some()) {
-        let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-        if setrlimit(Resource::Nofile, raised).is_ok() {
-            limit = raised;
-        }
-    }
-    limit.current.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
+/// Raises the soft limit on open files to the hard limit, if the process may do that.
+pub fn raise_open_files() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 type MailboxEnds<F> = (Vec<Mailboxes<F>>, Vec<ControlLink<F>>);

@@ -8,11 +8,11 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
-use crossbeam_queue::ArrayQueue;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
 
 use super::bell::SleepFlag;
+use super::passing::SpillQueue;
 
 /// The error returned by a push when the mailbox is full. It contains the rejected message.
 #[derive(Debug, thiserror::Error)]
@@ -99,19 +99,20 @@ impl AsRawFd for Doorbell {
 /// The sending end of a mailbox. It never blocks.
 #[derive(Debug)]
 pub struct Sender<T> {
-    ring: Arc<ArrayQueue<T>>,
+    ring: Arc<SpillQueue<T>>,
     doorbell: Arc<Doorbell>,
 }
 
 /// The receiving end of a mailbox. Messages arrive in the order in which they were pushed.
 #[derive(Debug)]
 pub struct Receiver<T> {
-    ring: Arc<ArrayQueue<T>>,
+    ring: Arc<SpillQueue<T>>,
 }
 
 /// Creates a mailbox with room for `slots` messages. `doorbell` wakes the receiving core.
 pub fn mailbox<T: Send>(slots: usize, doorbell: &Arc<Doorbell>) -> (Sender<T>, Receiver<T>) {
-    let ring = Arc::new(ArrayQueue::new(slots));
+    assert!(slots > 0, "a mailbox has room for a message");
+    let ring = Arc::new(SpillQueue::new(slots));
     (Sender { ring: Arc::clone(&ring), doorbell: Arc::clone(doorbell) }, Receiver { ring })
 }
 
@@ -123,7 +124,7 @@ impl<T> Sender<T> {
     ///
     /// Fails if the ring is full.
     pub fn push(&self, message: T) -> Result<(), Full<T>> {
-        self.ring.push(message).map_err(Full)
+        self.ring.try_push(message).map_err(Full)
     }
 
     /// Returns the doorbell that wakes the receiving core.
@@ -145,7 +146,7 @@ impl<T> Receiver<T> {
 
     /// Returns the capacity of the ring in messages. A receiver takes at most this many messages in one batch.
     pub fn slots(&self) -> usize {
-        self.ring.capacity()
+        self.ring.slots()
     }
 }
 

@@ -29,15 +29,27 @@ mod passing_under_loom;
 mod permits;
 #[doc(hidden)]
 pub mod room;
+mod spill_queue;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod tls;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod uring;
 
-/// What `bell.rs` and `passing.rs` share between threads. The loom tests compile those files a second time, with a
-/// `sync` module of their own.
+/// What `bell.rs`, `passing.rs` and `spill_queue.rs` share between threads. The loom tests compile those files a second
+/// time, with a `sync` module of their own.
 mod sync {
-    pub use std::sync::atomic::{AtomicBool, Ordering, fence};
+    pub use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering, fence};
 
-    pub use crossbeam_queue::{ArrayQueue, SegQueue};
+    /// Has the interface of loom's cell.
+    pub struct UnsafeCell<T>(std::cell::UnsafeCell<T>);
+
+    impl<T> UnsafeCell<T> {
+        pub fn new(value: T) -> Self {
+            Self(value.into())
+        }
+
+        pub fn with_mut<R>(&self, access: impl FnOnce(*mut T) -> R) -> R {
+            access(self.0.get())
+        }
+    }
 }

@@ -1,56 +1,13 @@
-//! Tests `passing.rs` under loom. Each operation of crossbeam's queues is modelled as one step.
+//! Tests `passing.rs` and `spill_queue.rs` under loom, which also fails a call that spins until another thread goes on.
 
 mod sync {
-    use std::collections::VecDeque;
-
-    use loom::sync::Mutex;
-    pub use loom::sync::atomic::{AtomicBool, Ordering, fence};
-
-    pub struct ArrayQueue<T>(Mutex<VecDeque<T>>, usize);
-
-    impl<T> ArrayQueue<T> {
-        pub fn new(slots: usize) -> Self {
-            Self(Mutex::default(), slots)
-        }
-
-        pub fn push(&self, item: T) -> Result<(), T> {
-            let mut items = self.0.lock().unwrap();
-            if items.len() == self.1 {
-                return Err(item);
-            }
-            items.push_back(item);
-            Ok(())
-        }
-
-        pub fn pop(&self) -> Option<T> {
-            self.0.lock().unwrap().pop_front()
-        }
-
-        pub fn is_empty(&self) -> bool {
-            self.0.lock().unwrap().is_empty()
-        }
-    }
-
-    pub struct SegQueue<T>(ArrayQueue<T>);
-
-    impl<T> SegQueue<T> {
-        pub fn new() -> Self {
-            Self(ArrayQueue::new(usize::MAX))
-        }
-
-        pub fn push(&self, item: T) {
-            assert!(self.0.push(item).is_ok());
-        }
-
-        pub fn pop(&self) -> Option<T> {
-            self.0.pop()
-        }
-
-        pub fn is_empty(&self) -> bool {
-            self.0.is_empty()
-        }
-    }
+    pub use loom::cell::UnsafeCell;
+    pub use loom::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering, fence};
 }
+
+#[path = "spill_queue.rs"]
+#[expect(clippy::duplicate_mod, reason = "with other atomics")]
+mod spill_queue;
 
 #[path = "passing.rs"]
 #[expect(clippy::duplicate_mod, reason = "with other atomics")]
@@ -71,6 +28,70 @@ fn items_keep_their_order_through_a_spill() {
         other.join().unwrap();
         items.extend(std::iter::from_fn(|| queue.pop()));
         assert_eq!((items, queue.is_empty()), (vec![0, 1, 2], true));
+    });
+}
+
+#[test]
+fn two_senders_lose_nothing_to_two_receivers() {
+    let mut model = loom::model::Builder::new();
+    model.preemption_bound = Some(3);
+    model.check(|| {
+        let queue = Arc::new(SpillQueue::new(1));
+        let own = Arc::clone(&queue);
+        let other = thread::spawn(move || {
+            own.push(0);
+            own.pop()
+        });
+        queue.push(1);
+        let popped = [queue.pop(), other.join().unwrap(), queue.pop(), queue.pop()];
+        let mut items = Vec::from_iter(popped.into_iter().flatten());
+        items.sort_unstable();
+        assert_eq!(items, [0, 1]);
+    });
+}
+
+#[test]
+fn a_single_sender_is_refused_only_while_all_slots_are_taken() {
+    loom::model(|| {
+        let queue = Arc::new(SpillQueue::new(2));
+        assert_eq!([0, 1, 2].map(|item| queue.try_push(item)), [Ok(()), Ok(()), Err(2)]);
+        let receiver = Arc::clone(&queue);
+        let other = thread::spawn(move || receiver.pop());
+        let refused = queue.try_push(2).err();
+        assert_eq!(other.join().unwrap(), Some(0));
+        refused.into_iter().for_each(|item| queue.try_push(item).unwrap());
+        assert_eq!([(); 3].map(|()| queue.pop()), [Some(1), Some(2), None]);
+    });
+}
+
+#[test]
+fn a_sender_that_stops_within_its_push_holds_up_no_other_item() {
+    for slots in 0..4 {
+        loom::model(move || {
+            let queue = SpillQueue::new(slots);
+            queue.push_around(0, || {
+                assert!(queue.is_empty());
+                for item in 1..10 {
+                    queue.push(item);
+                    assert_eq!([queue.pop(), queue.pop()], [Some(item), None]);
+                }
+            });
+            assert_eq!(queue.pop(), Some(0));
+        });
+    }
+}
+
+#[test]
+fn a_sender_that_stops_within_its_push_makes_no_other_one_allocate() {
+    let queue = super::passing::SpillQueue::new(4);
+    queue.push_around(0, || {
+        let counted = allocation_counter::measure(|| {
+            for item in 1..10 {
+                queue.push(item);
+                assert_eq!(queue.pop(), Some(item));
+            }
+        });
+        assert_eq!(counted.count_total, 0);
     });
 }
 

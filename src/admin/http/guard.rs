@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use highwater_base::task::spawn_blocking;
+use highwater_base::blocking::spawn_blocking;
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::tls::{ListenerTls, Tls};
 use highwater_shards::time::LogLimit;

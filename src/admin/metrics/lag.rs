@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use highwater_base::task::spawn_blocking;
+use highwater_base::blocking::spawn_blocking;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 use tokio::sync::mpsc;
 

@@ -35,7 +35,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use highwater_base::task::{spawn_blocking, spawn_local};
+use highwater_base::blocking::spawn_blocking;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, PartitionId};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -221,12 +222,7 @@ async fn answer(local: Arc<LocalQueryHandler>, call: Incoming) {
 
 /// Runs `work` on another thread, so that it delays neither Raft nor the group coordinator.
 async fn off_core<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime is shutting down, and is about to drop this task.
-        Err(_) => std::future::pending().await,
-    }
+    spawn_blocking(work).await.expect("the control core's pool has a thread, so only a panic ends the work")
 }
 
 fn topic_name(image: &Image, id: PartitionId) -> &str {

@@ -139,7 +139,14 @@ impl Error {
 
     #[doc(hidden)]
     pub fn stopped() -> Self {
-        Self::new(ErrorKind::Stopped, "the engine has stopped, or the `Remote` is closed")
+        let words = match crate::fork::is_child() {
+            false => "the engine has stopped, or the `Remote` is closed",
+            true => {
+                "the engine has stopped, the `Remote` is closed, or this process has inherited it by a fork: a forked \
+                 child needs a `Remote` of its own"
+            }
+        };
+        Self::new(ErrorKind::Stopped, words)
     }
 
     #[doc(hidden)]

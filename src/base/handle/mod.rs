@@ -1,9 +1,12 @@
 //! The types that the engine and Raft store APIs return: errors, results, and a handle to wait for a result from any
 //! thread.
 
+mod ending_thread;
 mod error;
 mod pending;
 
+#[doc(hidden)]
+pub use ending_thread::on_any_thread;
 pub use error::until_stopped;
 pub use error::{Error, ErrorKind, Outcome, Reason, Result};
 pub use pending::Pending;

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::error::{Error, ErrorKind, Reason, Result};
+use crate::fork::Owner;
 
 /// The future result of an asynchronous operation. A `Pending` needs no async runtime: await it anywhere, or call
 /// [`Pending::wait`] on a plain thread.
@@ -24,7 +25,7 @@ pub struct Pending<T>(Stage<T>);
 
 /// No variant holds a `T`, so that a `Pending` is `Send` and `Unpin` in generic code too.
 enum Stage<T> {
-    Own(Pin<Box<dyn Future<Output = Result<T>> + Send>>),
+    Own(Pin<Box<dyn Future<Output = Result<T>> + Send>>, Owner),
     Member(Arc<dyn GroupOutcome<T>>, GroupMember),
     /// The group is `None` once the outcome is taken.
     Joined(Option<Arc<dyn GroupEntry<T>>>, u32),
@@ -68,7 +69,7 @@ impl<T> std::fmt::Debug for Pending<T> {
 impl<T: Send + 'static> Pending<T> {
     #[doc(hidden)]
     pub fn new(future: impl Future<Output = Result<T>> + Send + 'static) -> Self {
-        Self(Stage::Own(Box::pin(future)))
+        Self(Stage::Own(Box::pin(super::on_any_thread(future)), Owner::default()))
     }
 
     /// Waits for the outcome of a member of `group`. This allocates nothing.
@@ -129,7 +130,7 @@ impl<T> Pending<T> {
     #[inline]
     fn known_outcome(&mut self) -> Option<Result<T>> {
         match &mut self.0 {
-            Stage::Own(_) => None,
+            Stage::Own(..) => None,
             Stage::Member(group, member) => group.look(member.index),
             Stage::Joined(group, index) => group.take().map(|group| Ok(group.into_entry(*index))),
         }
@@ -141,7 +142,8 @@ impl<T> Future for Pending<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
-            Stage::Own(future) => future.as_mut().poll(cx),
+            Stage::Own(_, owner) if owner.is_parent() => Poll::Ready(Err(Error::stopped().unknown())),
+            Stage::Own(future, _) => future.as_mut().poll(cx),
             Stage::Member(group, member) => group.poll(member, cx),
             Stage::Joined(..) => Poll::Ready(self.known_outcome().expect("a `Pending` has one outcome")),
         }

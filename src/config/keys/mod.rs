@@ -161,6 +161,12 @@ const TOP: &[ConfigKey] = &[
             "it runs out. `auto`: the limit of the container or host; set less if other programs share that.",
         ]
     ),
+    key!(
+        "raise_file_limit",
+        BoolShape,
+        |c| c.raise_file_limit,
+        ["Whether the node raises the soft limit on open files of its process to the hard limit."]
+    ),
 ];
 
 impl Keywords for Profile {

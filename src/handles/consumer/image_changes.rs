@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use highwater_base::handle::on_any_thread;
+
 use crate::coalescing::waker;
 use crate::handle_env::HandleEnv;
 use crate::inbox::InboxOwner;
@@ -20,7 +22,7 @@ pub(super) struct ImageChanges {
 fn next_change(env: &HandleEnv) -> NextChange {
     let mut images = env.images.clone();
     images.mark_unchanged();
-    Box::pin(tokio::task::unconstrained(async move { images.changed().await.is_ok() }))
+    Box::pin(tokio::task::unconstrained(on_any_thread(async move { images.changed().await.is_ok() })))
 }
 
 impl ImageChanges {

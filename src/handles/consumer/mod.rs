@@ -377,6 +377,9 @@ impl Consumer {
     /// # Errors
     /// When there is no such partition.
     pub fn seek(&mut self, partition: u32, to: Start) -> Result<()> {
+        if self.env.is_inherited() {
+            return Err(Error::stopped());
+        }
         self.change(partition, Some(to.into()))?;
         if to == Start::Latest {
             self.resolve_latest();
@@ -523,6 +526,9 @@ impl Consumer {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Records>> {
+        if self.env.is_inherited() {
+            return Poll::Ready(Err(Error::stopped()));
+        }
         if self.is_over() {
             self.advance(cx, |_| false);
             return Poll::Ready(Err(self.ended.clone().expect("its end was reported")));

@@ -303,6 +303,9 @@ impl Group {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<GroupEvent>> {
+        if self.member.env.is_inherited() {
+            return Poll::Ready(Err(Error::stopped()));
+        }
         loop {
             if let Some(change) = self.next_change(cx)? {
                 match self.on_change(change)? {
@@ -376,7 +379,9 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        drop(self.member.leave());
+        if !self.member.env.is_inherited() {
+            drop(self.member.leave());
+        }
     }
 }
 

@@ -148,6 +148,9 @@ impl Member {
         next: u64,
         consumed: Option<&Consumed>,
     ) -> Result<Pending<()>> {
+        if self.env.is_inherited() {
+            return Err(Error::stopped());
+        }
         self.check_topic()?;
         let mut state = self.lock();
         state.end.clone().or_else(|| self.env.stop.has_begun().then(Error::stopped)).map_or(Ok(()), Err)?;

@@ -21,17 +21,8 @@ use highwater_shards::reactor::outside::Answers;
 use highwater_shards::time::Instant;
 
 use super::HostsShared;
-use crate::core_mask::CoreMask;
 use crate::handle_env::HandleEnv;
 use crate::routes::LeaderRoutes;
-
-/// Runs `job` on a new thread, or here if there can be none.
-pub(super) fn spawn_or_run(cores: CoreMask, job: impl FnOnce() + Send + 'static) {
-    let (sender, receiver) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
-    // Without the thread, the job comes back from the channel.
-    let _ = cores.spawn("engine-snapshot", move || receiver.iter().for_each(|job| job()));
-    sender.send(Box::new(job)).unwrap_or_else(|refused| refused.0());
-}
 
 pub(super) fn run(hosts: &HostsShared, SnapshotJob { work, partition, topic, results, .. }: SnapshotJob) {
     let report = |done| {

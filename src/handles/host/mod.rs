@@ -3,40 +3,46 @@
 mod jobs;
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use crossbeam_queue::SegQueue;
+use highwater_base::blocking::BlockingPool;
 use highwater_host::snapshots::SnapshotJob;
 use highwater_host::{HostDriver, HostMail};
 use highwater_shards::ids::{NodeId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate};
+use highwater_shards::reactor::passing::SpillQueue;
 use highwater_shards::time::Instant;
 use litemap::LiteMap;
 
 use super::farewell::Farewell;
 use super::handle_env::HandleEnv;
 use super::routes::LeaderRoutes;
-use crate::core_mask::CoreMask;
 use crate::metadata::image::Image;
+
+const MAIL_SLOTS: usize = 256;
 
 /// What the hosts of one node share.
 pub struct HostsShared {
     /// Holds the temporary files of snapshots.
     folder: PathBuf,
-    /// Where the threads of snapshot jobs run.
-    helpers: CoreMask,
+    /// Runs the snapshot jobs, if the node has services.
+    snapshots: Option<BlockingPool>,
     /// Set once the node has booted, with the ports of its protocols.
     node: OnceLock<(Arc<HandleEnv>, Vec<u16>)>,
-    mail: Vec<SegQueue<HostMail>>,
+    /// For each shard its mail, and at most the number of that.
+    mail: Vec<(SpillQueue<HostMail>, AtomicUsize)>,
     pub farewell: Arc<Farewell>,
 }
 
 impl HostsShared {
-    pub fn new(folder: PathBuf, shards: usize, helpers: CoreMask) -> Arc<Self> {
-        let mail = std::iter::repeat_with(SegQueue::new).take(shards).collect();
-        Arc::new(Self { folder, helpers, node: OnceLock::new(), mail, farewell: Arc::default() })
+    pub fn new(folder: PathBuf, shards: usize, snapshots: Option<BlockingPool>) -> Arc<Self> {
+        let mail = std::iter::repeat_with(|| (SpillQueue::new(MAIL_SLOTS), AtomicUsize::new(0)))
+            .take(shards)
+            .collect();
+        Arc::new(Self { folder, snapshots, node: OnceLock::new(), mail, farewell: Arc::default() })
     }
 
     pub fn driver(self: &Arc<Self>, shard: ShardId) -> Box<dyn HostDriver> {
@@ -53,7 +59,9 @@ impl HostsShared {
     }
 
     pub fn post(&self, shard: ShardId, mail: HostMail) {
-        self.mail[usize::from(shard.0)].push(mail);
+        let (queue, len) = &self.mail[usize::from(shard.0)];
+        queue.push(mail);
+        len.fetch_add(1, Ordering::Release);
         if let Some(env) = self.env() {
             env.gates[usize::from(shard.0)].knock();
         }
@@ -115,14 +123,19 @@ impl HostDriver for NodeDriver {
 
     fn spawn(&mut self, job: SnapshotJob) {
         let hosts = Arc::clone(&self.hosts);
-        jobs::spawn_or_run(self.hosts.helpers, move || jobs::run(&hosts, job));
+        self.hosts
+            .snapshots
+            .as_ref()
+            .expect("only services have snapshots")
+            .run(move || jobs::run(&hosts, job));
     }
 
     fn mail_len(&self) -> usize {
-        self.hosts.mail[usize::from(self.shard.0)].len()
+        self.hosts.mail[usize::from(self.shard.0)].1.load(Ordering::Acquire)
     }
 
     fn poll_mail(&mut self) -> Option<HostMail> {
-        self.hosts.mail[usize::from(self.shard.0)].pop()
+        let (queue, len) = &self.hosts.mail[usize::from(self.shard.0)];
+        queue.pop().inspect(|_| _ = len.fetch_sub(1, Ordering::Relaxed))
     }
 }

@@ -4,10 +4,10 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use futures_util::future::select;
 use futures_util::task::AtomicWaker;
+use highwater_base::blocking::BlockingPool;
 use highwater_shards::reactor::passing::SpillQueue;
 use tokio::sync::oneshot;
 
@@ -30,14 +30,14 @@ struct Shared {
 impl ClientThread {
     /// The handshakes of new connections run on `helpers`.
     pub fn start(cores: CoreMask, helpers: CoreMask) -> io::Result<Self> {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_all().thread_name("engine-dial").thread_keep_alive(Duration::from_secs(1));
-        let runtime = builder.on_thread_start(move || helpers.apply()).build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let pool = BlockingPool::start("engine-dial", helpers)?;
         let (handle, (end, ended)) = (runtime.handle().clone(), oneshot::channel());
         let shared = Arc::new(Shared { wakers: SpillQueue::new(WAKER_SLOTS), sleeper: AtomicWaker::new() });
         let own = Arc::clone(&shared);
         cores.spawn("engine-client", move || {
             highwater_base::handle::forbid_blocking();
+            pool.enter();
             // Unlike a task, the main future is woken without a lock.
             runtime.block_on(select(ended, poll_fn(|cx| own.on_wake(cx))));
             runtime.shutdown_background();

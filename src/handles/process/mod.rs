@@ -1,18 +1,19 @@
-//! The [`World`] of a real process: one thread for timers, one for tasks and connections, and some for batches. Each
-//! starts when it is first needed, and ends with the last handle.
+//! The [`World`] of a real process: one thread for timers, one for tasks and connections, and some for batches. All
+//! start at once, so that no later call depends on a new thread, and end with the last handle.
 
 mod client_thread;
 mod helper_thread;
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
-use highwater_base::task::spawn_blocking;
+use highwater_base::blocking::spawn_blocking;
+use highwater_base::fork::Owner;
 use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 use highwater_shards::mail::{Op, Token};
 use highwater_shards::reactor::clock;
@@ -61,10 +62,10 @@ pub struct Process {
     routes: Arc<Ask<NodeId, KafkaRoute>>,
     incarnation: Option<Incarnation>,
     access: ConnectionSecurity,
-    placement: ThreadPlacement,
-    timers: OnceLock<HelperThread>,
-    tasks: OnceLock<Option<ClientThread>>,
-    batch_threads: Vec<OnceLock<HelperThread>>,
+    owner: Owner,
+    timers: HelperThread,
+    tasks: ClientThread,
+    batch_threads: Vec<HelperThread>,
 }
 
 impl Process {
@@ -73,27 +74,36 @@ impl Process {
         routes: Ask<NodeId, KafkaRoute>,
         incarnation: Incarnation,
         placement: ThreadPlacement,
-    ) -> Self {
-        Self {
-            gates,
-            routes: Arc::new(routes),
-            incarnation: Some(incarnation),
-            ..Self::without_node(ConnectionSecurity::default(), placement)
-        }
+    ) -> io::Result<Self> {
+        let relay = gates.first().filter(|_| placement.shards_poll).cloned();
+        let process = Self::start(ConnectionSecurity::default(), placement, relay)?;
+        Ok(Self { gates, routes: Arc::new(routes), incarnation: Some(incarnation), ..process })
     }
 
-    pub fn without_node(access: ConnectionSecurity, placement: ThreadPlacement) -> Self {
-        let batch_threads = placement.background.cores().count().clamp(1, BATCH_THREADS_MAX);
-        Self {
-            gates: Vec::new(),
-            routes: Arc::new(Box::new(|_| Box::pin(async { None }))),
-            incarnation: None,
-            access,
-            placement,
-            batch_threads: (0..batch_threads).map(|_| OnceLock::new()).collect(),
-            timers: OnceLock::new(),
-            tasks: OnceLock::new(),
-        }
+    pub fn without_node(access: ConnectionSecurity, placement: ThreadPlacement) -> io::Result<Self> {
+        Self::start(access, placement, None)
+    }
+
+    fn start(
+        access: ConnectionSecurity,
+        placement: ThreadPlacement,
+        relay: Option<Gate>,
+    ) -> io::Result<Self> {
+        let ThreadPlacement { helpers, background, client, .. } = placement;
+        let batch_threads = background.cores().count().clamp(1, BATCH_THREADS_MAX);
+        let start_batch_thread = |_| HelperThread::start("engine-batches", background, relay.clone());
+        helpers.run(|| {
+            Ok(Self {
+                gates: Vec::new(),
+                routes: Arc::new(Box::new(|_| Box::pin(async { None }))),
+                incarnation: None,
+                access,
+                owner: Owner::default(),
+                timers: HelperThread::start("engine-alarm", helpers, relay.clone())?,
+                tasks: ClientThread::start(client, helpers)?,
+                batch_threads: (0..batch_threads).map(start_batch_thread).collect::<io::Result<_>>()?,
+            })
+        })?
     }
 
     /// The table of methods is made here, where they are optimised for speed.
@@ -102,47 +112,9 @@ impl Process {
         Arc::new(self)
     }
 
-    /// Starts the threads for timers and tasks now, so that no shard has to. Returns whether tasks run.
-    pub fn start_threads(&self) -> bool {
-        self.timers();
-        self.tasks().is_some()
-    }
-
-    /// Starts all threads now. One that a polling thread starts begins on that thread's core and with its priority, so under
-    /// a real-time policy it would never run.
-    pub fn start_all_threads(&self) {
-        self.start_threads();
-        (0..self.batch_threads.len()).for_each(|number| _ = self.batch_thread(number));
-    }
-
     /// Lets the client thread poll until the sender of `images` is gone. Handles keep the thread alive beyond that stop.
     pub fn poll_client(&self, images: watch::Receiver<Arc<Image>>) {
-        self.start_all_threads();
-        if let Some(thread) = self.tasks() {
-            thread.poll_until(move || images.has_changed().is_err());
-        }
-    }
-
-    fn timers(&self) -> &HelperThread {
-        self.timers.get_or_init(|| HelperThread::start("engine-alarm", self.placement.helpers, self.relay()))
-    }
-
-    fn batch_thread(&self, number: usize) -> &HelperThread {
-        let start = || HelperThread::start("engine-batches", self.placement.background, self.relay());
-        let thread = self.batch_threads[number % self.batch_threads.len()].get_or_init(start);
-        if thread.is_running() { thread } else { self.timers() }
-    }
-
-    fn relay(&self) -> Option<Gate> {
-        self.gates.first().filter(|_| self.placement.shards_poll).cloned()
-    }
-
-    fn tasks(&self) -> Option<&ClientThread> {
-        let placement = &self.placement;
-        let failed = |error: &_| highwater_base::error!(%error, "the engine cannot start a thread, so it reaches no other node");
-        self.tasks
-            .get_or_init(|| ClientThread::start(placement.client, placement.helpers).inspect_err(failed).ok())
-            .as_ref()
+        self.tasks.poll_until(move || images.has_changed().is_err());
     }
 }
 
@@ -168,27 +140,25 @@ impl World for Process {
     }
 
     fn set_timer(&self, at: Instant, job: TimerJob) -> u64 {
-        self.timers().set(at, job)
+        self.timers.set(at, job)
     }
 
     fn cancel_timer(&self, at: Instant, number: u64) {
-        self.timers().cancel(at, number);
+        self.timers.cancel(at, number);
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        if let Some(thread) = self.tasks() {
-            thread.handle.spawn(task);
+        // In a forked child, the runtime's lock may be held for good.
+        if !self.owner.is_parent() {
+            self.tasks.handle.spawn(task);
         }
     }
 
     fn wake_on(&self, helper: Helper, waker: Waker) {
         match helper {
-            Helper::Timers => self.timers().call(waker),
-            Helper::Batches(number) => self.batch_thread(number).call(waker),
-            Helper::Client => match self.tasks() {
-                Some(thread) => thread.call(waker),
-                None => self.timers().call(waker),
-            },
+            Helper::Timers => self.timers.call(waker),
+            Helper::Batches(number) => self.batch_threads[number % self.batch_threads.len()].call(waker),
+            Helper::Client => self.tasks.call(waker),
         }
     }
 
@@ -253,13 +223,14 @@ struct Socket {
     client: NodeClient,
     /// Only tells when the client's stream is ready, which works for a Unix socket too.
     readiness: TcpStream,
+    owner: Owner,
 }
 
 impl Socket {
     fn new(mut client: NodeClient) -> io::Result<Self> {
         let socket = std::net::TcpStream::from(client.socket.take().ok_or(ErrorKind::NotConnected)?);
         socket.set_nonblocking(true)?;
-        Ok(Self { client, readiness: TcpStream::from_std(socket)? })
+        Ok(Self { client, readiness: TcpStream::from_std(socket)?, owner: Owner::default() })
     }
 }
 
@@ -271,11 +242,16 @@ impl Read for Socket {
 
 impl Write for Socket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.client.stream.write(bytes)
+        // A forked child shares the socket, and would write into its parent's requests.
+        if self.owner.is_parent() {
+            Err(ErrorKind::WouldBlock.into())
+        } else {
+            self.client.stream.write(bytes)
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.client.stream.flush()
+        if self.owner.is_parent() { Err(ErrorKind::WouldBlock.into()) } else { self.client.stream.flush() }
     }
 }
 
@@ -314,17 +290,16 @@ mod tests {
     use crate::coalescing::waker;
 
     #[test]
-    fn polling_begins_with_all_threads_and_ends_at_the_stop() {
-        let process = Process::without_node(Default::default(), Default::default());
+    fn polling_ends_at_the_stop() {
+        let process = Process::without_node(Default::default(), Default::default()).unwrap();
         let (node, images) = watch::channel(Arc::default());
         process.poll_client(images);
-        assert!(process.batch_threads.iter().chain([&process.timers]).all(|thread| thread.get().is_some()));
         let call = || {
             let (done, is_done) = mpsc::channel();
             process.wake_on(Helper::Client, waker(move || _ = done.send(())));
             is_done.recv().unwrap();
         };
-        let is_polling = || process.tasks().unwrap().handle.metrics().num_alive_tasks() > 0;
+        let is_polling = || process.tasks.handle.metrics().num_alive_tasks() > 0;
         (0..10).for_each(|_| call());
         assert!(is_polling());
         drop(node);

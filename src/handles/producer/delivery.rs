@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use highwater_base::fork::Owner;
 use highwater_shards::reactor::passing::WorkFlag;
 use smallvec::SmallVec;
 
@@ -32,6 +33,7 @@ pub struct Placed {
 pub(super) struct BatchTicket {
     partition: u32,
     fate: OnceLock<Fate>,
+    owner: Owner,
     /// One waker for each waiter, by its number.
     waiting: Mutex<BTreeMap<NonZeroU64, Waker>>,
     has_settled: WorkFlag,
@@ -101,7 +103,15 @@ pub(super) type Runs = SmallVec<[(u32, RecordTicket); 3]>;
 impl BatchTicket {
     pub fn new(partition: u32, hold: &Arc<Hold>) -> Arc<Self> {
         let (fate, waiting, has_settled, interest) = Default::default();
-        Arc::new(Self { partition, fate, waiting, has_settled, interest, hold: Arc::clone(hold) })
+        Arc::new(Self {
+            partition,
+            fate,
+            waiting,
+            has_settled,
+            interest,
+            hold: Arc::clone(hold),
+            owner: Owner::default(),
+        })
     }
 
     /// Returns a new ticket for some records of this batch.
@@ -168,7 +178,7 @@ impl BatchTicket {
         let mut ticket = self;
         loop {
             match ticket.fate.get() {
-                None => return (ticket, None),
+                None => return (ticket, ticket.owner.is_parent().then(|| Err(Error::stopped().unknown()))),
                 Some(Fate::Ended(Ok(base))) => {
                     let placed = Placed { partition: ticket.partition, offset: base + u64::from(index) };
                     return (ticket, Some(Ok(placed)));

@@ -253,6 +253,9 @@ impl Producer {
     /// record has failed since the last flush of this clone, so no clone takes an error away from another. A new clone
     /// does not hear of failures that a flush has reported before.
     pub fn flush(&self) -> Pending<()> {
+        if self.0.0.is_inherited() {
+            return Pending::ready(Err(Error::stopped()));
+        }
         let (sender, reported, place) = (Arc::clone(&self.0.0), Arc::clone(&self.1), self.0.0.flush());
         Pending::new(async move {
             // Another flush of this clone may take the error of these first.
@@ -270,6 +273,8 @@ struct ProducerHandle(Arc<Sender>);
 
 impl Drop for ProducerHandle {
     fn drop(&mut self) {
-        self.0.orphan();
+        if !self.0.is_inherited() {
+            self.0.orphan();
+        }
     }
 }

@@ -5,22 +5,24 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU8};
 use std::task::Wake;
 
-use crossbeam_queue::SegQueue;
 use highwater_shards::ids::{ConnId, ShardId};
+use highwater_shards::reactor::passing::SpillQueue;
 
 use crate::host::HostsShared;
+
+const WAKE_SLOTS: usize = 1024;
 
 /// The sessions of one protocol on one core that are to be polled.
 pub(super) struct WakeQueue {
     hosts: Arc<HostsShared>,
     shard: ShardId,
-    sessions: SegQueue<ConnId>,
+    sessions: SpillQueue<ConnId>,
     has_woken_shard: AtomicBool,
 }
 
 impl WakeQueue {
     pub fn new(hosts: &Arc<HostsShared>, shard: ShardId) -> Arc<Self> {
-        let (sessions, has_woken_shard) = Default::default();
+        let (sessions, has_woken_shard) = (SpillQueue::new(WAKE_SLOTS), AtomicBool::new(false));
         Arc::new(Self { hosts: Arc::clone(hosts), shard, sessions, has_woken_shard })
     }
 

@@ -294,6 +294,9 @@ impl Queue {
 impl Drop for Queue {
     fn drop(&mut self) {
         let calls = self.calls();
+        if calls.env.is_inherited() {
+            return;
+        }
         let left = calls.leave();
         // A stop that follows waits for these calls.
         Arc::clone(&calls.env).spawn(async move { _ = calls.env.unless_stopped(left).await });

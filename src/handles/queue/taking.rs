@@ -273,7 +273,7 @@ mod tests {
         let (env, commands) = (&engine.env, engine.client().commands);
         let routes = asking(commands.clone(), |node, reply| Command::Connect { node, reply });
         let incarnation = env.world.incarnation().unwrap();
-        let process = Process::with_node(env.gates.clone(), routes, incarnation, Default::default());
+        let process = Process::with_node(env.gates.clone(), routes, incarnation, Default::default()).unwrap();
         let env = HandleEnv {
             node: env.node,
             images: env.images.clone(),

@@ -5,7 +5,7 @@
 
 #![expect(clippy::disallowed_types, reason = "driver: calling threads share the lanes")]
 
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::fmt;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -15,7 +15,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use crossbeam_queue::SegQueue;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::task::AtomicWaker;
 use highwater_services::caller::{CallGroupError, CallGroupErrorKind, CallMode, PartitionCaller};
@@ -27,6 +26,7 @@ use highwater_services::wire::{CallerOrigin, ItemIter, ServiceResponse, TypeSize
 use highwater_shards::ids::{NodeId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::outside::Answers;
+use highwater_shards::reactor::passing::SpillQueue;
 use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
@@ -46,13 +46,16 @@ const MODES: [CallMode; 3] = [CallMode::Calls, CallMode::Queries, CallMode::Stal
 /// A token has the queue's index in its high bits, and the caller's own token below.
 const QUEUE_SHIFT: u32 = 44;
 
-thread_local!(pub(super) static BUFFER: RefCell<AlignedVec> = RefCell::default());
+const RESPONSE_SLOTS: usize = 4;
+
+// A thread that ends may call a service after this is gone.
+thread_local!(static BUFFER: Cell<AlignedVec> = Cell::default());
 
 /// Lends this thread's buffer. `work` may run the program's wakers and codecs, which may call a service again.
-fn with_buffer<T>(work: impl FnOnce(&mut AlignedVec) -> T) -> T {
-    let mut buffer = BUFFER.take();
+pub(super) fn with_buffer<T>(work: impl FnOnce(&mut AlignedVec) -> T) -> T {
+    let mut buffer = BUFFER.try_with(Cell::take).unwrap_or_default();
     let outcome = work(&mut buffer);
-    BUFFER.set(buffer);
+    let _ = BUFFER.try_with(|kept| kept.set(buffer));
     outcome
 }
 
@@ -61,7 +64,7 @@ fn with_buffer<T>(work: impl FnOnce(&mut AlignedVec) -> T) -> T {
 struct CallGroupTicket {
     outcome: OnceLock<CallGroupOutcome>,
     /// One for each call that has been waited for.
-    waiting: SegQueue<Arc<AtomicWaker>>,
+    waiting: SpillQueue<Arc<AtomicWaker>>,
     interest: WaiterInterest,
     /// For queries, the calls that have to end before they are sent.
     after: Option<Arc<Self>>,
@@ -161,6 +164,9 @@ impl<T: Reply> Future for Answering<T> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
         if let Some(answer) = self.look() {
             return Poll::Ready(answer);
+        }
+        if self.queues.env.is_inherited() {
+            return Poll::Ready(Err(Error::stopped().unknown()));
         }
         let this = self.get_mut();
         this.register(cx);
@@ -272,7 +278,7 @@ impl<S: Service> ServiceHandle<S> {
             return self.queues.answering(Err(Error::denied(&self.queues.name)));
         }
         let partition = key.partition(self.partitions());
-        if mode == CallMode::Calls && self.queues.env.stop.has_begun() {
+        if (mode == CallMode::Calls && self.queues.env.stop.has_begun()) || self.queues.env.is_inherited() {
             return self.queues.answering(Err(Error::stopped()));
         }
         self.queues.answering(with_buffer(|buffer| {
@@ -313,7 +319,7 @@ pub(super) struct CallQueues {
 struct CallQueue {
     state: Mutex<CallQueueState>,
     /// `None` only asks for a look at the queue.
-    responses: SegQueue<Option<(u64, Answer)>>,
+    responses: SpillQueue<Option<(u64, Answer)>>,
 }
 
 struct CallQueueState {
@@ -380,7 +386,7 @@ impl CallQueues {
                 timer: None,
                 coalescing: CoalescingWindow::default(),
             });
-            CallQueue { state, responses: SegQueue::new() }
+            CallQueue { state, responses: SpillQueue::new(RESPONSE_SLOTS) }
         };
         let queues = Arc::new_cyclic(|this: &Weak<Self>| Self {
             this: this.clone(),

@@ -17,7 +17,7 @@ use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::outside::Answers;
 use tokio::sync::mpsc;
 
-use super::handle::{Answering, BUFFER, CallQueues, ServiceHandle};
+use super::handle::{Answering, CallQueues, ServiceHandle, with_buffer};
 use super::senders::{ChannelSlot, PushSender, ReceiverTable, UnreadPushes};
 use crate::handle::{Error, ErrorKind, Result, sleep_on};
 use crate::handle_env::deleted_service;
@@ -50,6 +50,9 @@ impl<S: Pushing> ServiceHandle<S> {
     pub fn receiver(&self, key: impl Key) -> Result<PushReceiver<S::Push>> {
         if !self.may_write {
             return Err(Error::denied(&self.queues.name));
+        }
+        if self.queues.env.is_inherited() {
+            return Err(Error::stopped());
         }
         PushReceiver::open(&self.queues, key.partition(self.partitions()), S::ADDRESS_TIMEOUT)
     }
@@ -109,13 +112,13 @@ impl<T: Reply> PushReceiver<T> {
     /// # Errors
     /// When the receiver is cut off, and has returned all that came before. The service hears that its address is dead.
     pub async fn next(&mut self) -> Result<T> {
+        if self.channel.queues.env.is_inherited() {
+            return Err(Error::stopped());
+        }
         let end = || self.unread.end.get().cloned().unwrap_or_else(Error::stopped);
         let message = self.messages.recv().await.ok_or_else(end)?;
         self.unread.bytes.fetch_sub(weight(&message), Ordering::Relaxed);
-        // The program's `Deserialize` may call a service, which needs the buffer too.
-        let mut buffer = BUFFER.take();
-        let push = T::decode(&message, &mut buffer);
-        BUFFER.set(buffer);
+        let push = with_buffer(|buffer| T::decode(&message, buffer));
         push.ok_or_else(|| self.channel.error(ErrorKind::Invalid, "a push is not of this handle's type"))
     }
 
@@ -130,7 +133,9 @@ impl<T: Reply> PushReceiver<T> {
 
 impl<T> Drop for PushReceiver<T> {
     fn drop(&mut self) {
-        self.channel.close(self.slot);
+        if !self.channel.queues.env.is_inherited() {
+            self.channel.close(self.slot);
+        }
     }
 }
 

@@ -155,6 +155,9 @@ impl Transaction {
     /// last commit again, unless [`Group::seek`] has moved on. After an unknown outcome, the group first asks
     /// the coordinator for its committed offsets.
     pub fn commit(&mut self) -> Pending<()> {
+        if self.env.is_inherited() {
+            return Pending::ready(Err(Error::stopped()));
+        }
         self.turn = self.turn.wrapping_add(1);
         let mut content = std::mem::take(&mut self.content);
         // Each input is claimed, so that all of them are read again if one cannot be committed.
@@ -186,6 +189,8 @@ impl Transaction {
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        self.line.close();
+        if !self.env.is_inherited() {
+            self.line.close();
+        }
     }
 }

@@ -4,8 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use highwater_base::blocking::lookup_host;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 
 use super::PeersInner;
 use crate::auth::Purpose;
@@ -22,7 +23,7 @@ const KEEPALIVE_SECONDS_MAX: u64 = 32_767;
 /// Resolving and connecting each take at most `limit`.
 pub(super) async fn connect(endpoint: &Endpoint, limit: Duration) -> io::Result<(TcpStream, SocketAddr)> {
     let Endpoint { host, port } = endpoint;
-    let resolve = lookup_host((host.as_str(), *port));
+    let resolve = lookup_host(host, *port);
     let found = tokio::time::timeout(limit, resolve).await.map_err(|_| {
         io::Error::new(io::ErrorKind::TimedOut, format!("the name {host} was not resolved in time"))
     })?;

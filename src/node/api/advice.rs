@@ -1,4 +1,5 @@
-//! Recommended process settings for a program that embeds a node. The engine never changes them itself.
+//! Recommended process settings for a program that embeds a node. The engine changes none but the limit on
+//! open files.
 
 use crate::config::{Config, CorePlan};
 

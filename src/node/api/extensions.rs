@@ -12,7 +12,7 @@ pub(super) fn settings(config: &Config, shards: usize, helpers: CoreMask) -> Ext
         node: config.cluster.node_id,
         is_standalone: config.cluster.mode == Mode::Standalone,
         replicas_min: replicas_min(&config.cluster),
-        data_dir: config.storage.data_dir.clone(),
+        data_dir: config.clone().with_absolute_paths().storage.data_dir,
         defaults: config.topic_defaults(),
         // The seed is for SCRAM, which the program's protocols do not speak.
         security: config.security.clients.of_sessions([0; 32]),

@@ -33,6 +33,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_base::fork::Owner;
+use highwater_base::handle::on_any_thread;
 use highwater_handles::handle_env::{CHANGE_TIMEOUT, HandleEnv, asking, deleted_service};
 use highwater_handles::process::{Process, ThreadPlacement};
 use highwater_handles::{AnyResidentQueues, rights::HandleRights, topic_changes};
@@ -52,11 +54,11 @@ pub use highwater_handles::{
 };
 pub use highwater_shards::batch::Compression;
 
-use running::{Running, RunningNode};
+use running::{Running, RunningNode, StopThread};
 use service::{Service, ServiceHandle};
 
-use crate::boot::{Addresses, boot_extended, plan_cores};
-use crate::config::{Config, LoadedConfig, Mode, Setting, Sources, check, check_values, load};
+use crate::boot::{Addresses, boot_extended, no_thread, plan_cores};
+use crate::config::{Config, LoadedConfig, Setting, Sources, check, check_values, load};
 use crate::core_mask::CoreMask;
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{block_on, wait_on_for};
@@ -158,6 +160,7 @@ fn setting(path: &str, value: String) -> Setting {
 #[derive(Clone, Debug)]
 pub struct Engine {
     running: Arc<Running>,
+    owner: Owner,
     addresses: Addresses,
     commands: mpsc::Sender<Command>,
     ready: watch::Receiver<bool>,
@@ -179,7 +182,7 @@ impl Engine {
     /// See [`EngineBuilder::start`].
     pub fn start(settings: impl Settings) -> Result<Self, Failure> {
         let engine = Self::launch(settings)?;
-        match block_on(engine.ready()) {
+        match block_on(on_any_thread(engine.ready())) {
             true => Ok(engine),
             false => Err(engine.stop().err().unwrap_or(NodeError::ControlPanicked).into()),
         }
@@ -245,6 +248,7 @@ impl Engine {
         crate::boot::log_start(&loaded.config, &plan);
         let threads = crate::boot::thread_cores(&loaded.config, &plan);
         let helpers = CoreMask::of(&threads.helpers);
+        let stop_thread = StopThread::start(helpers).map_err(no_thread)?;
         let settings = extensions::settings(&loaded.config, plan.shards.len(), helpers);
         let (extensions, resident, hosts) = on_cores.prepare(&settings)?;
         let (node, incarnation) =
@@ -256,13 +260,17 @@ impl Engine {
             client: CoreMask::of(&threads.client),
             shards_poll: loaded.config.cores.poll_shards,
         };
-        let process = Process::with_node(node.gates.clone(), routes, incarnation, placement);
+        let process = match Process::with_node(node.gates.clone(), routes, incarnation, placement) {
+            Ok(process) => process,
+            Err(error) => {
+                // Nothing is left running.
+                let _ = block_on(node.commands.send(Command::Stop));
+                let _ = node.control.join();
+                return Err(no_thread(error).into());
+            }
+        };
         if loaded.config.cores.poll_client {
             process.poll_client(node.images.clone());
-        } else if loaded.config.cores.poll_shards || loaded.config.cores.program.is_some() {
-            process.start_all_threads();
-        } else if on_cores.uses_handles() || loaded.config.cluster.mode == Mode::Cluster {
-            process.start_threads();
         }
         let env = HandleEnv {
             node: loaded.config.cluster.node_id,
@@ -279,6 +287,7 @@ impl Engine {
         let services = on_cores.start(&hosts, &env, &node.addresses.protocols, &node.ready, &settings);
         Ok(Self {
             env: Arc::clone(&env),
+            owner: Owner::default(),
             services,
             addresses: node.addresses.clone(),
             commands: node.commands.clone(),
@@ -286,20 +295,17 @@ impl Engine {
             advice: advice::of(&loaded.config, &plan),
             resident,
             helpers,
-            running: Running::new(RunningNode {
-                node,
-                env,
-                farewell: Arc::clone(&hosts.farewell),
-                claims,
-                helpers,
-            }),
+            running: Running::new(
+                RunningNode { node, env, farewell: Arc::clone(&hosts.farewell), claims },
+                stop_thread,
+            ),
         })
     }
 
     /// Resolves to true when the node can serve, and to false if the node ends first.
     pub fn ready(&self) -> impl Future<Output = bool> + use<> {
-        let mut ready = self.ready.clone();
-        async move { ready.wait_for(|ready| *ready).await.is_ok() }
+        let (mut ready, is_own) = (self.ready.clone(), !self.env.is_inherited());
+        async move { is_own && ready.wait_for(|ready| *ready).await.is_ok() }
     }
 
     /// Like [`Engine::ready`], for a thread that blocks. Fails if the node ends first.
@@ -315,7 +321,7 @@ impl Engine {
 
     /// Returns a handle that sends requests to the node from any thread.
     pub fn client(&self) -> Client {
-        Client { commands: self.commands.clone() }
+        Client { commands: self.commands.clone(), owner: self.owner }
     }
 
     /// Creates a topic, and waits until each of its partitions has a leader.
@@ -431,7 +437,11 @@ impl Engine {
             return Pending::ready(Err(Error::no_topic(topic)));
         };
         Pending::begun(async move {
-            let moved = ask(&client.commands, |reply| Command::Move { partition, to: ShardId(core), reply });
+            let moved = ask(client.own_commands().ok_or_else(Error::stopped)?, |reply| Command::Move {
+                partition,
+                to: ShardId(core),
+                reply,
+            });
             let stays = |why| Error::new(ErrorKind::NotAvailable, format!("{name} stays on its core: {why}"));
             moved.await.ok_or_else(Error::stopped)?.map_err(stays)
         })
@@ -452,8 +462,8 @@ impl Engine {
     /// Resolves when the node ends without having been asked to stop, for example after a panic in a [`Resident`]. Its
     /// ports and its data directory are free by then, and [`Engine::stop`] returns the reason.
     pub fn ended(&self) -> impl Future<Output = ()> + use<> {
-        let mut ready = self.ready.clone();
-        async move { while ready.changed().await.is_ok() {} }
+        let (mut ready, is_own) = (self.ready.clone(), !self.env.is_inherited());
+        async move { while is_own && ready.changed().await.is_ok() {} }
     }
 
     /// Stops the node, for all clones of the engine.
@@ -514,12 +524,18 @@ fn open_service<S: Service>(
 pub struct Client {
     #[doc(hidden)]
     pub commands: mpsc::Sender<Command>,
+    owner: Owner,
 }
 
 impl Client {
+    /// Returns `None` in a forked child, where nobody would answer.
+    fn own_commands(&self) -> Option<&mpsc::Sender<Command>> {
+        (!self.owner.is_parent()).then_some(&self.commands)
+    }
+
     /// Sends a request, such as one that creates topics or changes settings. Returns `None` if the node has ended.
     pub async fn ask(&self, request: Request) -> Option<Reply> {
-        ask(&self.commands, |reply| Command::Request { request, reply }).await
+        ask(self.own_commands()?, |reply| Command::Request { request, reply }).await
     }
 
     /// Does the same as [`Client::ask`] but blocks the calling thread.
@@ -529,7 +545,7 @@ impl Client {
 
     /// Returns the node's metadata and counters, or `None` if the node has ended.
     pub async fn snapshot(&self) -> Option<Snapshot> {
-        ask(&self.commands, |reply| Command::Snapshot { reply }).await
+        ask(self.own_commands()?, |reply| Command::Snapshot { reply }).await
     }
 
     /// Does the same as [`Client::snapshot`] but blocks the calling thread.

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_base::blocking::BlockingPool;
+use highwater_base::core_mask::CoreMask;
 use highwater_base::task::spawn_local;
 use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::NodeId;
@@ -104,14 +106,19 @@ pub(super) fn start(config: StoreConfig, machine: Box<dyn ErasedMachine>) -> Res
         in_flight: None,
         overflow: None,
     };
+    let cores = CoreMask::of_main_thread();
     let run = move || {
         let _lock = lock;
+        let pool = BlockingPool::start("raft-store-call", cores).map_err(environment)?;
+        pool.enter();
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(environment)?;
-        let tasks = tokio::task::LocalSet::new();
-        tasks.block_on(&runtime, member.run(config, raft, storage))
+        let ended = tokio::task::LocalSet::new().block_on(&runtime, member.run(config, raft, storage));
+        drop(runtime);
+        pool.join();
+        ended
     };
-    let thread = std::thread::Builder::new().name("raft-store".into()).spawn(move || {
+    let run_and_report = move || {
         let panicked =
             |_| Err(Error::new(ErrorKind::Stopped, "the state machine or a read of it has panicked"));
         if let Err(error) =
@@ -120,7 +127,8 @@ pub(super) fn start(config: StoreConfig, machine: Box<dyn ErasedMachine>) -> Res
             highwater_base::error!(%error, "the Raft store has ended");
             progress.send_modify(|progress| progress.failure = Some(error));
         }
-    });
+    };
+    let thread = cores.run(|| cores.spawn("raft-store", run_and_report)).and_then(|thread| thread);
     thread.map(|_| (propose, request, watched)).map_err(environment)
 }
 

@@ -19,6 +19,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use highwater_base::fork::Owner;
 use highwater_shards::ids::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -135,16 +136,18 @@ pub struct Store<M> {
     proposals: mpsc::Sender<StoreProposal>,
     requests: mpsc::Sender<MemberRequest>,
     progress: watch::Receiver<StoreProgress>,
+    owner: Owner,
     machine: PhantomData<fn() -> M>,
 }
 
 impl<M> Clone for Store<M> {
     fn clone(&self) -> Self {
-        let Self { proposals, requests, progress, machine } = self;
+        let Self { proposals, requests, progress, owner, machine } = self;
         Self {
             proposals: proposals.clone(),
             requests: requests.clone(),
             progress: progress.clone(),
+            owner: *owner,
             machine: *machine,
         }
     }
@@ -164,7 +167,7 @@ impl<M: StateMachine> Store<M> {
     /// When the folder is damaged, is in use or belongs to another member, or when the settings are invalid.
     pub fn start(config: StoreConfig) -> Result<Self> {
         let (proposals, requests, progress) = member::start(config, Box::new(M::default()))?;
-        Ok(Self { proposals, requests, progress, machine: PhantomData })
+        Ok(Self { proposals, requests, progress, owner: Owner::default(), machine: PhantomData })
     }
 
     /// Replicates a command, and returns its answer once this member has applied it. Commands proposed by the same
@@ -205,6 +208,9 @@ impl<M: StateMachine> Store<M> {
     /// Waits until this member's state is newer than version `seen`, and returns the new version. The version is 0 for
     /// the empty state, and increases as commands are applied.
     pub fn watch(&self, seen: u64) -> Pending<u64> {
+        if self.owner.is_parent() {
+            return Pending::ready(Err(Error::stopped()));
+        }
         let mut progress = self.progress.clone();
         Pending::new(async move {
             let version = progress.wait_for(|now| now.version > seen).await.map(|now| now.version);
@@ -229,6 +235,9 @@ impl<M: StateMachine> Store<M> {
 
     /// Stops the member and unlocks its folder. If the member had already failed, returns that error.
     pub fn shutdown(self) -> Pending<()> {
+        if self.owner.is_parent() {
+            return Pending::ready(Err(Error::stopped()));
+        }
         let Self { requests, mut progress, .. } = self;
         Pending::begun(async move {
             // A member that has ended takes no requests.
@@ -246,6 +255,9 @@ impl<M: StateMachine> Store<M> {
         finish: impl FnOnce(&mut V) -> T + Send + 'static,
         message: impl FnOnce(replica::ResultCallback) -> Q,
     ) -> Pending<T> {
+        if self.owner.is_parent() {
+            return Pending::ready(Err(Error::stopped()));
+        }
         let (sender, outcome) = tokio::sync::oneshot::channel();
         let done = Box::new(move |value: Result<&mut dyn Any>| {
             // The caller may have stopped waiting.

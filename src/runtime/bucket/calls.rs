@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use highwater_base::task::spawn_blocking;
+use highwater_base::blocking::spawn_blocking;
 use highwater_shards::ids::{NodeId, Offset, PartitionId, ProducerId};
 use highwater_shards::mail::ReadOut;
 use highwater_shards::transaction::Aborted;

@@ -5,6 +5,7 @@ mod background;
 mod calls;
 mod checksums;
 mod credentials;
+mod executor;
 mod faults;
 mod hashing;
 mod lane;
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join_all};
+use highwater_base::core_mask::CoreMask;
 use highwater_base::task::spawn_local;
 use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::mail::tier::{Backlog, TierCommand, TierNotice};
@@ -120,7 +122,7 @@ impl OpenedBucket {
     pub fn new(config: &Remote, is_new: bool) -> Result<Option<Self>, NodeError> {
         if is_new && let Some(store) = open(config).map_err(NodeError::Bucket)? {
             let probe = move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+                let runtime = executor::build().ok()?;
                 let listed = runtime.block_on(async {
                     tokio::time::timeout(PROBE_TIMEOUT, store.list("owners", None)).await
                 });
@@ -128,7 +130,7 @@ impl OpenedBucket {
                 listed.ok()?.err()
             };
             // The caller may be within a runtime of its own.
-            if let Ok(Some(Fault::Denied(why))) = std::thread::scope(|scope| scope.spawn(probe).join()) {
+            if let Ok(Some(Fault::Denied(why))) = CoreMask::of_main_thread().run(probe) {
                 return Err(NodeError::Bucket(why));
             }
         }
@@ -160,9 +162,8 @@ impl OpenedBucket {
         let ((status_sender, status), (tasks, queued)) =
             (watch::channel(Status::default()), mpsc::channel(1));
         let data_dir = config.storage.data_dir.clone();
-        let (runtime, seed) =
-            (tokio::runtime::Builder::new_current_thread().enable_all().build()?, crate::entropy::entropy()?);
-        side_thread::spawn("bucket", cores, move || {
+        let seed = crate::entropy::entropy()?;
+        let run = move |runtime: tokio::runtime::Runtime| {
             let (store, count) = (self.0, Cell::new(u64::from_ne_bytes(seed) >> 1));
             let node = NodeTierIo {
                 store,
@@ -178,7 +179,9 @@ impl OpenedBucket {
             let tier = Tier::with_safeguards(node, settings, safeguards);
             LocalSet::new().block_on(&runtime, serve(tier, inbox, status_sender, queued));
             runtime.shutdown_background();
-        })?;
+        };
+        let prepare = || executor::build().map(|runtime| move || run(runtime));
+        side_thread::spawn(["bucket", "bucket-call"], cores, prepare)?;
         Ok(BucketHandle { status, tasks, restores: watch::Sender::default() })
     }
 }

@@ -17,7 +17,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_base::task::spawn_blocking;
+use highwater_base::blocking::spawn_blocking;
 use highwater_base::{error, info, warn};
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock::wall_ms;

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use highwater_base::task::{spawn_blocking, spawn_local};
+use highwater_base::blocking::spawn_blocking;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::NodeId;
 use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::reactor::clock;

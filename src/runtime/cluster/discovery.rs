@@ -75,7 +75,7 @@ impl ClusterDriver {
 
 /// Resolves `seed`, queries the node at each address, and returns one result per address.
 async fn ask_all(peers: &Peers, me: &Member, seed: &Endpoint) -> Result<Vec<IdentityQueryResult>, String> {
-    let lookup = tokio::net::lookup_host((seed.host.as_str(), seed.port));
+    let lookup = highwater_base::blocking::lookup_host(&seed.host, seed.port);
     let mut addresses: Vec<SocketAddr> = match tokio::time::timeout(RESOLVE_TIME_MAX, lookup).await {
         Ok(Ok(addresses)) => addresses.collect(),
         Ok(Err(e)) => return Err(format!("the name cannot be resolved: {e}")),

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_base::task::{spawn_blocking, spawn_local};
+use highwater_base::blocking::spawn_blocking;
+use highwater_base::task::spawn_local;
 use highwater_shards::reactor::clock;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::header::{ACCEPT, HOST, USER_AGENT};

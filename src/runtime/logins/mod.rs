@@ -17,7 +17,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_base::task::{spawn_blocking, spawn_local};
+use highwater_base::blocking::spawn_blocking;
+use highwater_base::task::spawn_local;
 use highwater_shards::ids::{ConnId, ShardId};
 use highwater_shards::mail::Token;
 use highwater_shards::reactor::clock;

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use highwater_base::task::spawn_blocking;
+use highwater_base::blocking::spawn_blocking;
 use highwater_mirror::CallError::{Failed, Oversized};
 use highwater_mirror::{Called, Peer, Result};
 use highwater_shards::reactor::clock;

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
@@ -42,13 +42,24 @@ enum Asked {
     Order(Order, Duration, oneshot::Sender<Result<Progress>>),
 }
 
-type Start = Box<dyn FnOnce() -> std::io::Result<mpsc::Sender<Asked>> + Send>;
+type Start = Box<dyn Fn() -> std::io::Result<mpsc::Sender<Asked>> + Send + Sync>;
 
 struct MirrorThread {
     /// A node without sources starts it only once the cluster has a mirror.
-    asks: LazyLock<std::io::Result<mpsc::Sender<Asked>>, Start>,
+    asks: OnceLock<mpsc::Sender<Asked>>,
+    start: Start,
     has_sources: bool,
     images: watch::Receiver<Arc<Image>>,
+}
+
+impl MirrorThread {
+    /// Starts the thread unless it runs. A start that has failed is tried again.
+    fn asks(&self) -> std::io::Result<&mpsc::Sender<Asked>> {
+        match self.asks.get() {
+            Some(asks) => Ok(asks),
+            None => (self.start)().map(|asks| self.asks.get_or_init(|| asks)),
+        }
+    }
 }
 
 /// Reaches the thread.
@@ -74,8 +85,7 @@ impl MirrorHandle {
         let thread =
             self.0.as_ref().filter(|it| it.has_sources || !it.images.borrow().mirrors.specs.is_empty());
         let thread = thread.ok_or(NO_SOURCES)?;
-        let asks =
-            thread.asks.as_ref().map_err(|error| format!("the thread of mirrors does not start: {error}"))?;
+        let asks = thread.asks().map_err(|error| error.to_string())?;
         if !(thread.has_sources || is_local) {
             return Err(NO_SOURCES.into());
         }
@@ -107,11 +117,9 @@ impl MirrorHandle {
         let has_sources = folder.is_some();
         let start: Start = Box::new(move || {
             let ((shards, inbox), (asks, asked)) = (side_thread::enter(&gates), mpsc::channel(16));
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_time()
-                .thread_name("mirror-call")
-                .build()?;
-            side_thread::spawn("mirror", &cores, move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+            let (folder, commands, own_images) = (folder.clone(), commands.clone(), own_images.clone());
+            let run = move || {
                 let (connections, (pending, count)) =
                     (Connections::new(folder, commands.clone()), Default::default());
                 let mirrors = NodeMirrors::new(
@@ -120,12 +128,13 @@ impl MirrorHandle {
                 );
                 LocalSet::new().block_on(&runtime, serve(mirrors, inbox, asked));
                 runtime.shutdown_background();
-            })?;
+            };
+            side_thread::spawn(["mirror", "mirror-call"], &cores, || Ok(run))?;
             Ok(asks)
         });
-        let thread = MirrorThread { asks: LazyLock::new(start), has_sources, images };
-        if has_sources && let Err(error) = &*thread.asks {
-            return Err(std::io::Error::new(error.kind(), error.to_string()));
+        let thread = MirrorThread { asks: OnceLock::new(), start, has_sources, images };
+        if has_sources {
+            thread.asks()?;
         }
         Ok(Self(Some(thread)))
     }

@@ -14,10 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use highwater_base::blocking::spawn_blocking;
+use highwater_base::task::spawn;
 use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::reactor::room;
 use highwater_shards::time::Instant;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 
 use super::{TEND_PAUSE, free_bytes, has_blocks, is_refusal, preallocate, remove_and_wait, write_noise};
 use crate::data_dir::{EVACUATION_RESERVE, PARTITIONS};
@@ -31,7 +33,7 @@ const START_BYTES: u64 = 1 << 20;
 /// The control core owns it, and leaves the file to other threads.
 pub(super) struct EvacuationReserve {
     file: Arc<EvacuationFile>,
-    work: Option<JoinHandle<()>>,
+    work: Option<JoinHandle<io::Result<()>>>,
     due: Instant,
 }
 
@@ -61,7 +63,7 @@ impl EvacuationReserve {
             (true, false) | (false, true) => return,
         };
         let file = Arc::clone(&self.file);
-        self.work = Some(spawn_blocking(move || file.report(work(&file))));
+        self.work = Some(spawn(spawn_blocking(move || file.report(work(&file)))));
     }
 }
 

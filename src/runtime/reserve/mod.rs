@@ -21,6 +21,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use highwater_base::blocking::spawn_blocking;
+use highwater_base::task::spawn;
 use highwater_shards::log::room::Shortage;
 use highwater_shards::log::storage::space::DiskSpace;
 use highwater_shards::reactor::room;
@@ -30,7 +32,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 use rustix::fs::{FallocateFlags, fallocate, statfs, statvfs, syncfs};
 use rustix::io::Errno;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 
 use self::evacuation::EvacuationReserve;
 
@@ -60,7 +62,7 @@ const TEND_PAUSE: Duration = Duration::from_secs(2);
 /// The reserve of a running node. The control core owns it, and leaves the files to other threads.
 pub struct Reserve {
     files: Arc<ReserveFiles>,
-    work: Option<JoinHandle<()>>,
+    work: Option<JoinHandle<io::Result<()>>>,
     due: Instant,
     evacuation: EvacuationReserve,
     space: DiskSpace,
@@ -108,7 +110,8 @@ impl Reserve {
         let may_refill = self.files.needs_refill.load(Ordering::Relaxed) && self.space.shortage().is_none();
         if (is_metadata_refused || may_refill) && now >= self.due {
             let (files, space) = (Arc::clone(&self.files), self.space.clone());
-            self.work = Some(spawn_blocking(move || report(look(&files, &space, is_metadata_refused))));
+            self.work =
+                Some(spawn(spawn_blocking(move || report(look(&files, &space, is_metadata_refused)))));
         }
     }
 }

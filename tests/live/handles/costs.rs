@@ -8,8 +8,8 @@ use highwater::{Consumer, Producer, Record, Topic};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::fleet::{Alone, Mixed, OWN};
+use crate::harness::own_process::is_alone;
 use crate::node::{PATIENCE, wait_for};
-use crate::threads::is_alone;
 
 const IN_MEMORY: &[(&str, &str)] = &[("highwater.durability", "replicated"), ("min.insync.replicas", "1")];
 const ROUNDS: u64 = 300;

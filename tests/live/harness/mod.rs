@@ -8,6 +8,7 @@ pub mod commands;
 pub mod load;
 pub mod network;
 pub mod node;
+pub mod own_process;
 pub mod records;
 pub mod routed;
 pub mod small_disk;

@@ -10,6 +10,7 @@ use highwater_shards::batch::{BatchWriter, HEADER_BYTES};
 
 use super::{Sender, State};
 use crate::errands::TryCall;
+use crate::handle::Error;
 use crate::producer::delivery::{Delivery, RecordTicket};
 use crate::producer::lock::{lock, lock_soon, try_lock};
 use crate::producer::send_queue::{Draft, PublishCall};
@@ -44,8 +45,9 @@ impl<'a> Claim<'a> {
     ) -> Result<Self, Record<'a>> {
         assert!(i32::try_from(len).is_ok(), "a value of {len} bytes fits into no batch");
         let bytes = record.bytes() - record.value.map_or(0, <[u8]>::len) + len;
-        let state =
-            lock_soon(&sender.state).or_else(|| (bytes > sender.sure_room()).then(|| lock(&sender.state)));
+        let take_lock =
+            || lock_soon(&sender.state).or_else(|| (bytes > sender.sure_room()).then(|| lock(&sender.state)));
+        let state = if sender.is_inherited() { None } else { take_lock() };
         let lend = |state: &mut State| {
             let call = PublishCall { bytes, ..sender.call(state, &record) };
             let index = sender.partition_of(state, &call);
@@ -75,6 +77,9 @@ impl<'a> Claim<'a> {
     /// Enqueues the record, behind all that have been enqueued so far.
     pub fn commit(mut self) -> Delivery {
         let (_call, sender) = (TryCall::begin(), self.sender);
+        if sender.is_inherited() {
+            return RecordTicket::refused(Error::stopped()).into_delivery();
+        }
         let state = lock_soon(&sender.state);
         let left = state.is_none().then(|| sender.overflow(&self.whole_record())).flatten();
         let add =
@@ -122,6 +127,7 @@ impl Drop for Claim<'_> {
     fn drop(&mut self) {
         let (_call, sender) = (TryCall::begin(), self.sender);
         if self.draft.is_some()
+            && !sender.is_inherited()
             && let Some(state) = try_lock(&sender.state)
         {
             sender.with_locked(state, |state| self.give_back(state));

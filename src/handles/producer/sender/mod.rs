@@ -182,7 +182,7 @@ impl<T> Place<T> {
 
 impl<T> Drop for Place<T> {
     fn drop(&mut self) {
-        if let Some(spot) = self.spot {
+        if let Some(spot) = self.spot.filter(|_| !self.sender.is_inherited()) {
             self.sender.with(|state| {
                 state.may_admit = true;
                 (state.lines.remove(spot), state.flushes.remove(&spot.0))
@@ -242,6 +242,9 @@ impl Sender {
 
     /// Enqueues a record, unless it would have to wait for room.
     pub fn try_push(&self, record: &Record<'_>) -> Option<RecordTicket> {
+        if self.is_inherited() {
+            return Some(RecordTicket::refused(Error::stopped()));
+        }
         let state = match self.lock_or_overflow(record) {
             Ok(state) => state,
             Err(ticket) => return Some(ticket),
@@ -256,6 +259,9 @@ impl Sender {
 
     /// Enqueues a record, or gives it a place in its partition's line.
     pub fn push(self: &Arc<Self>, record: &Record<'_>) -> Result<RecordTicket, Place<RecordTicket>> {
+        if self.is_inherited() {
+            return Ok(RecordTicket::refused(Error::stopped()));
+        }
         let state = match is_shard_thread().then(|| self.lock_or_overflow(record)) {
             Some(Ok(state)) => state,
             Some(Err(ticket)) => return Ok(ticket),
@@ -276,6 +282,11 @@ impl Sender {
     }
 
     /// Reads the clocks. That needs the lock, or the timestamps and deadlines of several threads would go backwards.
+    #[inline]
+    pub fn is_inherited(&self) -> bool {
+        self.env.is_inherited()
+    }
+
     #[inline(always)]
     fn call<'a>(&self, state: &mut State, record: &'a Record<'a>) -> PublishCall<'a> {
         let now = self.env.now();

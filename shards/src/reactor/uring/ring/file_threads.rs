@@ -5,20 +5,20 @@
 //! [`THREADS_MAX`]. Calls and results travel in lock-free queues, and only a sleeper is woken (`bell.rs`).
 
 #![expect(unsafe_code, reason = "driver: calls carry raw addresses to other threads")]
+#![expect(clippy::disallowed_types, reason = "driver: the threads of a pool take their jobs in turn")]
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
-
-use crossbeam_queue::ArrayQueue;
 
 use super::operation::{FileCall, FileThreadPool};
 use super::{Completion, CompletionTag, syscalls};
 use crate::reactor::bell::SleepFlag;
 use crate::reactor::file_cores::FileCores;
 use crate::reactor::mailbox::Doorbell;
+use crate::reactor::passing::SpillQueue;
 
 const POOLS: [(FileThreadPool, &str); 3] = [
     (FileThreadPool::Journal, "file-journal"),
@@ -29,6 +29,7 @@ const POOLS: [(FileThreadPool, &str); 3] = [
 pub(super) const THREADS_MAX: usize = 8;
 /// The most calls that the threads of one pool are given at a time.
 const IN_FLIGHT_MAX: usize = 64;
+const SUBMISSIONS_BETWEEN_TRIES: u32 = 1000;
 const STACK_BYTES: usize = 256 * 1024;
 
 struct FileThreadJob {
@@ -43,8 +44,10 @@ unsafe impl Send for FileThreadJob {}
 
 /// What a shard shares with its threads. Arrays are indexed by pool.
 struct FileThreadQueues {
-    jobs: [ArrayQueue<FileThreadJob>; POOLS.len()],
-    done: ArrayQueue<(FileThreadPool, Completion)>,
+    jobs: [SpillQueue<FileThreadJob>; POOLS.len()],
+    /// Lets one thread at a time look at the jobs of its pool. The shard never takes these.
+    turns: [Mutex<()>; POOLS.len()],
+    done: SpillQueue<(FileThreadPool, Completion)>,
     /// Wakes the shard.
     doorbell: Arc<Doorbell>,
     /// Whether the shard may go to sleep without a last look at `done`, so that each completion has to wake it.
@@ -55,8 +58,8 @@ struct FileThreadQueues {
 #[derive(Default)]
 struct PoolState {
     threads: Vec<(Arc<SleepFlag>, JoinHandle<()>)>,
-    /// Whether the host has refused a further thread.
-    is_capped: bool,
+    /// Counts down the submissions until the next try, if the host has refused a further thread.
+    capped_for: Option<u32>,
     in_flight: usize,
     /// The calls beyond [`IN_FLIGHT_MAX`]. The log bounds their number.
     backlog: VecDeque<FileThreadJob>,
@@ -72,8 +75,9 @@ impl FileThreads {
     /// Completions signal the `shard`'s doorbell, or else ring one of their own.
     pub fn new(cores: Option<FileCores>, shard: Option<Arc<Doorbell>>) -> io::Result<Self> {
         let queues = FileThreadQueues {
-            jobs: POOLS.map(|_| ArrayQueue::new(IN_FLIGHT_MAX)),
-            done: ArrayQueue::new(POOLS.len() * IN_FLIGHT_MAX),
+            jobs: POOLS.map(|_| SpillQueue::new(IN_FLIGHT_MAX)),
+            turns: Default::default(),
+            done: SpillQueue::new(POOLS.len() * IN_FLIGHT_MAX),
             always_wakes: shard.is_some(),
             doorbell: shard.map_or_else(|| Doorbell::new().map(Arc::new), Ok)?,
             is_closed: AtomicBool::new(false),
@@ -116,23 +120,18 @@ impl FileThreads {
                 continue;
             }
             state.in_flight += count;
-            for job in state.backlog.drain(..count) {
-                assert!(
-                    self.queues.jobs[pool as usize].push(job).is_ok(),
-                    "the queue holds all calls in flight"
-                );
-            }
+            state.backlog.drain(..count).for_each(|job| self.queues.jobs[pool as usize].push(job));
             for (_, sleeper) in state.threads.iter().filter(|(sleep_flag, _)| sleep_flag.knock()).take(count)
             {
                 sleeper.thread().unpark();
             }
-            let wanted = if state.is_capped { 0 } else { state.in_flight.min(THREADS_MAX) };
-            if let Err(error) = (state.threads.len()..wanted).try_for_each(|_| self.grow(pool)) {
-                self.pools[pool as usize].is_capped = true;
+            state.capped_for = state.capped_for.map(|left| left.saturating_sub(1));
+            let wanted = if state.capped_for > Some(0) { 0 } else { state.in_flight.min(THREADS_MAX) };
+            if let Err(error) = (state.threads.len()..wanted).try_for_each(|_| self.grow(pool))
+                && self.pools[pool as usize].capped_for.replace(SUBMISSIONS_BETWEEN_TRIES).is_none()
+            {
                 tracing::warn!(
-                    ?pool,
-                    "cannot start another thread for files: {error}; going on with fewer, which is slower. Raise the limit \
-                     on processes (`ulimit -u`, in a container `--pids-limit`)"
+                    "{error}. Meanwhile the shard goes on with fewer threads for files, which is slower"
                 );
             }
         }
@@ -152,8 +151,8 @@ impl FileThreads {
     fn grow(&mut self, pool: FileThreadPool) -> io::Result<()> {
         let sleep_flag = Arc::new(SleepFlag::new());
         let (queues, own_bell, cores) = (Arc::clone(&self.queues), Arc::clone(&sleep_flag), self.cores);
-        let builder = thread::Builder::new().name(POOLS[pool as usize].1.into()).stack_size(STACK_BYTES);
-        let thread = builder.spawn(move || {
+        let name = POOLS[pool as usize].1;
+        let thread = thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(move || {
             if let Some(cores) = cores {
                 let cores =
                     if matches!(pool, FileThreadPool::Background) { cores.chores } else { cores.urgent };
@@ -161,7 +160,8 @@ impl FileThreads {
                 let _ = rustix::thread::sched_setaffinity(None, &cores);
             }
             work(&queues, pool, &own_bell);
-        })?;
+        });
+        let thread = thread.map_err(|error| crate::threads::explain(name, &error))?;
         self.pools[pool as usize].threads.push((sleep_flag, thread));
         Ok(())
     }
@@ -181,7 +181,11 @@ impl Drop for FileThreads {
 fn work(queues: &FileThreadQueues, pool: FileThreadPool, sleep_flag: &SleepFlag) {
     let jobs = &queues.jobs[pool as usize];
     while !queues.is_closed.load(Ordering::Acquire) {
-        if let Some(FileThreadJob { call, mut tag, flushes }) = jobs.pop() {
+        let turn = queues.turns[pool as usize].lock().unwrap_or_else(PoisonError::into_inner);
+        let job = jobs.pop();
+        let may_sleep = job.is_none() && sleep_flag.may_sleep(|| jobs.is_empty());
+        drop(turn);
+        if let Some(FileThreadJob { call, mut tag, flushes }) = job {
             // SAFETY: whoever pushed the call keeps its descriptors and memory until the completion below is reaped.
             let mut result = unsafe { syscalls::on_file(call) };
             if let FileCall::Write { fd, len, .. } = call
@@ -191,12 +195,9 @@ fn work(queues: &FileThreadQueues, pool: FileThreadPool, sleep_flag: &SleepFlag)
                 // SAFETY: the descriptor is that of the write.
                 (tag, result) = (tag.of_flush(), unsafe { syscalls::on_file(FileCall::Fdatasync(fd)) });
             }
-            queues
-                .done
-                .push((pool, Completion::last(tag, result)))
-                .expect("the queue holds all calls in flight");
+            queues.done.push((pool, Completion::last(tag, result)));
             if queues.always_wakes { queues.doorbell.wake() } else { queues.doorbell.ring() }
-        } else if sleep_flag.may_sleep(|| jobs.is_empty()) {
+        } else if may_sleep {
             thread::park();
             sleep_flag.up();
         }

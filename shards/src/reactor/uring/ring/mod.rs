@@ -234,7 +234,8 @@ impl Ring {
         let (uring, offered) = uring::set_up(kernel_use, sleep)?;
         let threads =
             FileThreads::new(file_cores, Some(doorbell)).map_err(|error| StartError::Resources { error })?;
-        let uring = Uring::new(uring, kernel_use, threads, file_cores);
+        let mut uring = Uring::new(uring, kernel_use, threads, file_cores);
+        uring.start_worker().map_err(|error| StartError::Resources { error })?;
         Ok(Self::new(RingBackend::Uring(uring), offered, kernel_use))
     }
 

@@ -132,6 +132,21 @@ impl Uring {
         }
     }
 
+    /// Has the kernel start the worker that it keeps for this thread. Without one, a flush would wait for as long as the
+    /// process lacks threads.
+    pub fn start_worker(&mut self) -> io::Result<()> {
+        let entry = opcode::Nop::new().build().flags(squeue::Flags::ASYNC);
+        // SAFETY: the operation points to no memory.
+        unsafe { self.push_entry(entry, CompletionTag::IGNORED) };
+        self.uring.submit()?;
+        // The kernel does not report that it has failed, but then this fails too.
+        let _ = crate::threads::spawn("file-probe", || ())?.join();
+        let patience = Timespec::new().sec(1);
+        let _ = self.uring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&patience));
+        self.uring.completion().for_each(drop);
+        Ok(())
+    }
+
     pub fn fd(&self) -> RawFd {
         self.uring.as_raw_fd()
     }
