@@ -21,7 +21,7 @@ lint() {
     scripts)
       # Steps and traps are called by name, which shellcheck takes for never (SC2317).
       shellcheck --exclude=SC2317 --external-sources --check-sourced .ci/step
-      shellcheck --exclude=SC2317 .ci/{package,run,scripts,search} benches/aeron/run tests/live/*/*.sh tests/differential/*.sh \
+      shellcheck --exclude=SC2317 .ci/{package,run,scripts,search,soak-build} benches/aeron/run tests/live/*/*.sh tests/differential/*.sh \
         tests/fuzz/guided/run tests/guest/*.sh tuning/*.sh tuning/debian/{*.sh,postinst,prerm}
       .ci/scripts "$target/linters"
       ;;
