@@ -19,7 +19,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::ids::{Lsn, Offset, PartitionId, ShardId};
-use crate::log::checkpoint::{Checkpoint, LogState};
 
 // The names that released versions have for these types.
 #[doc(hidden)]
@@ -59,21 +58,6 @@ pub struct HandoffNote {
 impl HandoffNote {
     pub fn new(shard: ShardId, since: Position) -> Self {
         Self { shard, since, from: None, state: None }
-    }
-
-    pub(crate) fn sealed(&self) -> Option<LogState> {
-        Checkpoint::parse(self.state.as_ref()?).ok()?.logs.pop()
-    }
-
-    /// Whether the note has a log that was empty. Checkpoints leave such a log out, which would look like a loss.
-    #[doc(hidden)]
-    pub fn has_blank_log(&self) -> bool {
-        self.sealed().is_some_and(|state| state.end == Offset::ZERO && state.segments.is_empty())
-    }
-
-    /// Whether the note can account for the segments in the partition's folder.
-    pub(crate) fn has_segments(&self) -> bool {
-        self.state.is_some() && (self.from.is_some() || !self.has_blank_log())
     }
 }
 

@@ -526,8 +526,6 @@ fn hostile_files_are_refused_quickly() {
     assert!(refused(&format!("cores: {}", "[".repeat(20))).contains("nest deeper"));
     assert!(refused(&format!("cores: {}", "[".repeat(200_000))).contains("line 1"));
     assert!(refused(&"x".repeat(300_000)).contains("at most 256 KiB"));
-    assert!(
-        refused(&format!("{}: 1\n", "k".repeat(1000))).len() < 200,
-        "a message does not repeat a long key"
-    );
+    let message = refused(&format!("{}: 1\n", "k".repeat(1000)));
+    assert!(!message.contains(&"k".repeat(100)), "a message does not repeat a long key");
 }

@@ -507,13 +507,15 @@ fn bind(
         // A bind with SO_REUSEPORT would succeed even if another process listens on the
         // address with the same option. A bind without the option detects that process.
         let mut tries = 0;
-        while let Err(error) = bind(address, PortSharing::Alone, backlog) {
+        let probe = loop {
             tries += 1;
-            if tries == PORT_TRIES || !matches!(error, StartError::AddressInUse { .. }) {
-                return Err(error);
+            match bind(address, PortSharing::Alone, backlog) {
+                Err(StartError::AddressInUse { .. }) if tries < PORT_TRIES => std::thread::sleep(PORT_RETRY),
+                outcome => break outcome?.0,
             }
-            std::thread::sleep(PORT_RETRY);
-        }
+        };
+        // A child that the program is just starting has a copy, which would go on listening.
+        let _ = rustix::net::shutdown(&probe, rustix::net::Shutdown::Both);
     }
     let failed = |e: rustix::io::Errno| match e {
         rustix::io::Errno::ADDRINUSE => StartError::AddressInUse { address },

@@ -53,7 +53,7 @@ impl<T> Node<T> {
 
     /// Stores `item` if the slot is free. The caller has to link the node then.
     fn fill(&self, item: T) -> Result<*mut Self, T> {
-        if !self.is_free.swap(false, Ordering::Acquire) {
+        if self.is_free.compare_exchange(true, false, Ordering::Acquire, Ordering::Relaxed).is_err() {
             return Err(item);
         }
         // SAFETY: this thread has cleared `is_free`.
@@ -119,9 +119,10 @@ impl<T> SpillQueue<T> {
     /// Takes the oldest item.
     pub fn pop(&self) -> Option<T> {
         let Taken { oldest, is_locked } = &self.taken.0;
-        if self.is_empty() || is_locked.swap(true, Ordering::Acquire) {
+        if self.is_empty() {
             return None;
         }
+        is_locked.compare_exchange(false, true, Ordering::Acquire, Ordering::Relaxed).ok()?;
         let mut first = oldest.load(Ordering::Relaxed);
         if first.is_null() {
             let mut rest = self.newest.0.swap(ptr::null_mut(), Ordering::SeqCst);

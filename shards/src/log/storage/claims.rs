@@ -66,6 +66,23 @@ struct LogClaim {
     has_gap: bool,
 }
 
+impl HandoffNote {
+    pub(crate) fn sealed(&self) -> Option<LogState> {
+        Checkpoint::parse(self.state.as_ref()?).ok()?.logs.pop()
+    }
+
+    /// Whether the note has a log that was empty. Checkpoints leave such a log out, which would look like a loss.
+    #[doc(hidden)]
+    pub fn has_blank_log(&self) -> bool {
+        self.sealed().is_some_and(|state| state.end == Offset::ZERO && state.segments.is_empty())
+    }
+
+    /// Whether the note can account for the segments in the partition's folder.
+    pub(crate) fn has_segments(&self) -> bool {
+        self.state.is_some() && (self.from.is_some() || !self.has_blank_log())
+    }
+}
+
 impl LogClaim {
     fn of(state: &LogState) -> Self {
         let kind = match is_tombstone(state) {
