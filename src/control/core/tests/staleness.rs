@@ -68,10 +68,14 @@ fn a_change_is_not_skipped_because_a_stale_image_has_it_already() {
 
 #[test]
 fn a_stale_image_tiers_nothing_on_a_node_without_the_bucket() {
-    let declare = |world: &World, node, bucket: Option<&str>| {
-        let mut declaration = Declaration::of(&TopicDefaults::default());
-        declaration.bucket = bucket.map(str::to_owned);
-        Command::Declare { node, epoch: world.control.image().nodes[&node].epoch, declaration }
+    let with_bucket = |has_bucket| {
+        let mut defaults = TopicDefaults::default();
+        defaults.has_bucket = has_bucket;
+        defaults
+    };
+    let declare = |world: &World, has_bucket| {
+        let declaration = Declaration::of(&with_bucket(has_bucket));
+        Command::Declare { node: OTHER, epoch: world.control.image().nodes[&OTHER].epoch, declaration }
     };
     let on_other = |name: &str, config| {
         let assignment = vec![(PartitionIndex(0), vec![OTHER])];
@@ -91,11 +95,14 @@ fn a_stale_image_tiers_nothing_on_a_node_without_the_bucket() {
             Why::InvalidConfig,
         ),
     ] {
-        let mut world = follower();
+        let mut world = World::start_with(1, Disk::default(), with_bucket(true));
+        world.recover_empty();
+        world.run();
         let (incarnation, feature_level) = (Incarnation(2), FeatureLevel::HIGHEST);
         let other = RegisterNode { node: OTHER, incarnation, feature_level, ..RegisterNode::default() };
         world.commit_of_another(vec![Command::RegisterNode(other)]);
-        world.commit_of_another(vec![declare(&world, OTHER, Some("s3://records"))]);
+        world.input(Input::Leadership { term: 2, leader: Some(OTHER) });
+        world.commit_of_another(vec![declare(&world, true)]);
         world.run();
         for (token, request) in [(1, on_other("tiered", tiered())), (2, on_other("plain", Vec::new()))] {
             world.ask(token, request);
@@ -104,7 +111,7 @@ fn a_stale_image_tiers_nothing_on_a_node_without_the_bucket() {
         }
 
         world.ask(3, request);
-        world.commit_of_another(vec![declare(&world, OTHER, None)]);
+        world.commit_of_another(vec![declare(&world, false)]);
         world.run();
         assert_eq!(refusals(&world.reply(3).unwrap()), [Some(why)]);
     }

@@ -27,6 +27,8 @@ pub struct StubWatermarks(pub BTreeMap<Slot, Offset>);
 impl ReplicationStateSource for StubWatermarks {
     fn noted(&self, slot: Slot, state: &mut LogState) {
         state.high_watermark = self.high_watermark(slot);
+        // Records without an epoch would look as if they had been deleted meanwhile.
+        state.epochs.extend((state.start < state.end).then_some((crate::ids::LeaderEpoch(0), state.start)));
     }
 
     fn high_watermark(&self, slot: Slot) -> Offset {
