@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _};
@@ -75,7 +76,15 @@ pub struct HandleEnv {
     pub remote: Option<RemoteEnv>,
     pub stop: OrderlyStop,
     pub pools: Pools,
+    pub last_image: LastImage,
 }
+
+/// The metadata as a handle last took it from the channel, and a receiver that tells whether there is newer.
+///
+/// Reading the channel takes a lock. A thread that lost its core with it would hold up the next change of the metadata,
+/// and behind that change every shard that reads.
+#[derive(Default)]
+pub struct LastImage(ArcSwapOption<(Arc<Image>, watch::Receiver<Arc<Image>>)>);
 
 /// What handles have in a process without a node.
 pub struct RemoteEnv {
@@ -276,7 +285,15 @@ impl HandleEnv {
 
     /// Returns the metadata that the node has now.
     pub fn image(&self) -> Arc<Image> {
-        Arc::clone(&self.images.borrow())
+        if let Some((image, images)) = self.last_image.0.load().as_deref()
+            && images.has_changed().is_ok_and(|has_changed| !has_changed)
+        {
+            return Arc::clone(image);
+        }
+        let mut images = self.images.clone();
+        let image = Arc::clone(&images.borrow_and_update());
+        self.last_image.0.store(Some(Arc::new((Arc::clone(&image), images))));
+        image
     }
 
     pub fn batch_bytes_max(&self, topic: &Topic, image: &Image) -> usize {

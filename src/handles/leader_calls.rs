@@ -1,12 +1,14 @@
 //! Operations on the leaders of one topic, each with a future of its answer.
 
-#![expect(clippy::disallowed_types, reason = "driver: answers arrive on other threads")]
+#![expect(clippy::disallowed_types, reason = "driver: answers arrive on several of the engine's threads")]
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::outside::Answers;
+use highwater_shards::reactor::passing::SpillQueue;
 use tokio::sync::oneshot;
 
 use super::handle_env::HandleEnv;
@@ -18,30 +20,31 @@ use crate::metadata::image::Topic;
 type OnAnswer = Box<dyn FnOnce(Answer) + Send>;
 
 #[derive(Default)]
-struct AwaitedAnswers {
-    last: u64,
-    by_token: BTreeMap<Token, OnAnswer>,
+struct CallInbox {
+    last_token: AtomicU64,
+    /// Callers leave their calls here, so that no shard waits for a caller with the lock.
+    new_calls: SpillQueue<(Token, OnAnswer)>,
+    awaited: Mutex<BTreeMap<Token, OnAnswer>>,
 }
 
-#[derive(Default)]
-struct CallInbox(Mutex<AwaitedAnswers>);
-
 impl CallInbox {
-    fn lock(&self) -> MutexGuard<'_, AwaitedAnswers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn awaited(&self) -> MutexGuard<'_, BTreeMap<Token, OnAnswer>> {
+        let mut awaited = self.awaited.lock().unwrap_or_else(PoisonError::into_inner);
+        awaited.extend(std::iter::from_fn(|| self.new_calls.pop()));
+        awaited
     }
 }
 
 impl Answers for CallInbox {
     fn on_answer(&self, token: Token, answer: Answer) {
-        let awaited = self.lock().by_token.remove(&token);
+        let awaited = self.awaited().remove(&token);
         if let Some(on_answer) = awaited {
             on_answer(answer);
         }
     }
 
     fn on_end(&self) {
-        let _dropped_without_the_lock = std::mem::take(&mut self.lock().by_token);
+        let _dropped_without_the_lock = std::mem::take(&mut *self.awaited());
     }
 }
 
@@ -75,16 +78,11 @@ impl LeaderCalls {
             // Nobody may be waiting any more.
             let _ = sender.send(answer);
         };
-        let token = {
-            let mut awaited = self.inbox.lock();
-            let token = Token(awaited.last + 1);
-            awaited.last = token.0;
-            awaited.by_token.insert(token, Box::new(on_answer));
-            token
-        };
+        let token = Token(self.inbox.last_token.fetch_add(1, Ordering::Relaxed) + 1);
+        self.inbox.new_calls.push((token, Box::new(on_answer)));
         let is_sent = self.routes.submit(index, token, op);
         if is_sent != Ok(true) {
-            self.inbox.lock().by_token.remove(&token);
+            let _dropped_without_the_lock = self.inbox.awaited().remove(&token);
         }
         async move {
             if is_sent? { answer.await.map(Some).map_err(|_| Error::stopped().unknown()) } else { Ok(None) }

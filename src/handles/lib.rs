@@ -19,6 +19,7 @@ mod host;
 mod inbox;
 mod leader_calls;
 mod link;
+mod lock;
 mod on_cores;
 mod pacing;
 mod pool;

@@ -246,5 +246,6 @@ pub fn start(world: Arc<dyn World>, addresses: Vec<String>) -> Arc<HandleEnv> {
         remote: Some(remote),
         stop: Default::default(),
         pools: Default::default(),
+        last_image: Default::default(),
     })
 }

@@ -27,7 +27,7 @@ impl HandleRights {
     }
 
     pub fn allow(&self, env: &HandleEnv, operation: Operation, resource: Resource<'_>) -> bool {
-        self.0.as_ref().is_none_or(|subject| env.images.borrow().allows(subject, operation, resource))
+        self.0.as_ref().is_none_or(|subject| env.image().allows(subject, operation, resource))
     }
 
     pub fn check(&self, env: &HandleEnv, operation: Operation, resource: Resource<'_>) -> Result<()> {

@@ -587,13 +587,17 @@ impl Consumer {
         ready
     }
 
+    pub(super) fn take_answers(&mut self) {
+        while let Some((token, answer)) = self.inbox.next() {
+            self.on_answer(token, answer);
+        }
+    }
+
     /// Takes in what has happened, and sends the requests of the partitions that `may_ask`.
     fn advance(&mut self, cx: &mut Context<'_>, may_ask: fn(&PartitionReader) -> bool) {
         self.signal.0.register(cx.waker());
         let mut has_stopped = self.inbox.has_ended();
-        while let Some((token, answer)) = self.inbox.next() {
-            self.on_answer(token, answer);
-        }
+        self.take_answers();
         while self.ended.is_none()
             && !has_stopped
             && let Poll::Ready(is_running) = self.image_changes.poll(&self.env)

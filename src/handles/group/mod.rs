@@ -8,6 +8,7 @@ mod shared;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -20,7 +21,7 @@ pub(super) use self::holdings::Ending;
 use self::holdings::{Change, Consumed};
 use self::member::{GroupMemberTask, fetched_offset, offset_fetch};
 pub(super) use self::shared::TransactionInput;
-use self::shared::{COMMIT_TIMEOUT, Member};
+use self::shared::{COMMIT_TIMEOUT, Member, MemberState, StateAccess};
 use super::consumer::{Consumer, ConsumerBuilder, Origin, Start};
 use super::coordinator::Coordinator;
 use super::errands::TryCall;
@@ -174,7 +175,15 @@ impl Group {
     /// Returns an event that is ready, or `None` instead of waiting. Like [`Self::next`], it releases revoked partitions.
     pub fn try_recv(&mut self) -> Option<Result<GroupEvent>> {
         let _call = TryCall::begin();
-        self.next().wait_for(Duration::ZERO)
+        if self.member.env.is_inherited() {
+            return Some(Err(Error::stopped()));
+        }
+        // Batches are unpacked before the lock is taken, which the member's task needs too.
+        self.consumer.take_answers();
+        let member = Arc::clone(&self.member);
+        let mut access = member.try_access()?;
+        self.release_with(&mut access);
+        wait_on_for(&mut poll_fn(|cx| self.poll_with(cx, &mut access)), Duration::ZERO)
     }
 
     /// Marks these records and all earlier ones of their partition as processed, by committing the offset that follows
@@ -282,9 +291,13 @@ impl Group {
     }
 
     fn release(&mut self) {
+        self.release_with(&mut Arc::clone(&self.member).access());
+    }
+
+    fn release_with(&mut self, access: &mut StateAccess<'_>) {
         if std::mem::take(&mut self.has_pending_revocation) {
             self.revoked_at.clear();
-            self.member.lock().holdings.release();
+            access.with(|state| state.holdings.release());
             self.member.work.notify_one();
         }
     }
@@ -306,8 +319,13 @@ impl Group {
         if self.member.env.is_inherited() {
             return Poll::Ready(Err(Error::stopped()));
         }
+        self.poll_with(cx, &mut Arc::clone(&self.member).access())
+    }
+
+    fn poll_with(&mut self, cx: &mut Context<'_>, access: &mut StateAccess<'_>) -> Poll<Result<GroupEvent>> {
         loop {
-            if let Some(change) = self.next_change(cx)? {
+            self.member.program.register(cx.waker());
+            if let Some(change) = access.with(|state| self.next_change(state))? {
                 match self.on_change(change)? {
                     Some(event) => return Poll::Ready(Ok(event)),
                     None => continue,
@@ -320,13 +338,20 @@ impl Group {
                 .rewound()
                 .filter(|_| read.as_ref().is_err_and(|error| error.kind() == ErrorKind::Truncated))
             {
-                self.member.lock().holdings.on_truncated(partition, lost_from);
+                access.with(|state| state.holdings.on_truncated(partition, lost_from));
             }
             let mut records = read?;
             // The partition may have been lost just now.
-            let (partition, holdings) = (records.partition(), &mut self.member.lock().holdings);
-            if let Some(reading) = holdings.deliver(partition, records.from.0) {
-                holdings.note_epochs(partition, records.from.0..records.next_offset(), &records.epochs);
+            let reading = access.with(|MemberState { holdings, .. }| {
+                let reading = holdings.deliver(records.partition(), records.from.0)?;
+                holdings.note_epochs(
+                    records.partition(),
+                    records.from.0..records.next_offset(),
+                    &records.epochs,
+                );
+                Some(reading)
+            });
+            if let Some(reading) = reading {
                 let (group, topic) = (Arc::clone(&self.member.group), self.member.topic_id);
                 records.read_by = Some(GroupTopic { group, topic, reading });
                 return Poll::Ready(Ok(GroupEvent::Records(records)));
@@ -334,9 +359,8 @@ impl Group {
         }
     }
 
-    fn next_change(&mut self, cx: &Context<'_>) -> Result<Option<Change>> {
-        self.member.program.register(cx.waker());
-        let (env, mut state) = (&self.member.env, self.member.lock());
+    fn next_change(&mut self, state: &mut MemberState) -> Result<Option<Change>> {
+        let env = &self.member.env;
         let end = state.end.clone().or_else(|| env.stop.has_begun().then(Error::stopped));
         self.is_over |= end.is_some();
         if let Some(error) = end.or_else(|| state.failure.take()) {

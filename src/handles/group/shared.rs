@@ -17,6 +17,7 @@ use super::holdings::{Consumed, Ending, Holdings, Unfit};
 use crate::handle::{Error, ErrorKind, Pending, Reason, Result};
 use crate::handle_env::HandleEnv;
 use crate::link::leadership;
+use crate::lock::lock_soon;
 use crate::stop::{AcceptedWork, SharedOutcome, Undone};
 
 /// How long a commit is repeated, and a request to leave.
@@ -64,6 +65,21 @@ pub(crate) struct Member {
     pub(super) left: SharedOutcome,
 }
 
+/// Reaches a member's state. It locks for each use, unless it keeps the lock for a call that must not wait.
+pub(super) struct StateAccess<'a> {
+    member: &'a Member,
+    held: Option<MutexGuard<'a, MemberState>>,
+}
+
+impl StateAccess<'_> {
+    pub fn with<T>(&mut self, work: impl FnOnce(&mut MemberState) -> T) -> T {
+        match &mut self.held {
+            Some(state) => work(state),
+            None => work(&mut self.member.lock()),
+        }
+    }
+}
+
 impl Member {
     pub(super) fn new(
         env: &Arc<HandleEnv>,
@@ -93,6 +109,15 @@ impl Member {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, MemberState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn access(&self) -> StateAccess<'_> {
+        StateAccess { member: self, held: None }
+    }
+
+    /// Returns `None` if another thread has the lock.
+    pub(super) fn try_access(&self) -> Option<StateAccess<'_>> {
+        Some(StateAccess { member: self, held: Some(lock_soon(&self.state)?) })
     }
 
     /// Makes a change that may give the program an event.

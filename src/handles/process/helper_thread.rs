@@ -1,14 +1,9 @@
 //! A thread that runs timers and errands for one engine's handles. tokio's timers are too coarse for coalescing.
 
-#![expect(
-    clippy::disallowed_types,
-    reason = "driver: any thread sets timers, and no job runs under the lock"
-)]
-
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Duration;
@@ -23,7 +18,9 @@ use crate::errands::TryCall;
 use crate::world::TimerJob;
 
 pub(super) const WAKER_SLOTS: usize = 1024;
-const CHANGE_SLOTS: usize = 64;
+const CHANGE_SLOTS: usize = 256;
+/// The thread is woken after so many new timers, so that cancelled ones do not pile up.
+const TIMERS_PER_WAKE: u64 = 64;
 /// Timeouts have to fire even if the shard that should wake the thread is stuck.
 const RELAYED_SLEEP_MAX: Duration = Duration::from_millis(20);
 
@@ -31,21 +28,15 @@ const RELAYED_SLEEP_MAX: Duration = Duration::from_millis(20);
 pub(super) struct HelperThread(Arc<Shared>);
 
 struct Shared {
-    /// Only the thread itself waits for this lock. Others leave their change in `deferred` instead.
-    timers: Mutex<Timers>,
-    deferred: SpillQueue<Change>,
+    /// Only the thread has the timers, so it waits for none of those who change them.
+    changes: SpillQueue<Change>,
+    /// When the thread looks at `changes` by itself. Only an earlier timer has to wake it.
+    wakes_at_ns: AtomicU64,
     last_number: AtomicU64,
     has_ended: AtomicBool,
     wakers: SpillQueue<Waker>,
     thread: OnceLock<Thread>,
     relay: Option<Gate>,
-}
-
-#[derive(Default)]
-struct Timers {
-    jobs: BTreeMap<(Instant, u64), TimerJob>,
-    /// When the thread looks at `jobs` by itself. Only an earlier timer has to wake it.
-    wakes_at: Option<Instant>,
 }
 
 /// Sets a timer, or without a job cancels it.
@@ -55,22 +46,12 @@ struct Change {
     job: Option<TimerJob>,
 }
 
-impl Timers {
-    /// Returns the job of a cancelled timer. It may own other timers, so it is dropped without the lock.
-    fn apply(&mut self, Change { at, number, job }: Change) -> Option<TimerJob> {
-        match job {
-            Some(job) => self.jobs.insert((at, number), job),
-            None => self.jobs.remove(&(at, number)),
-        }
-    }
-}
-
 impl HelperThread {
     /// `relay` is a shard that polls, and so can be asked to wake this thread without a system call.
     pub fn start(name: &str, cores: CoreMask, relay: Option<Gate>) -> io::Result<Self> {
         let shared = Arc::new(Shared {
-            timers: Mutex::default(),
-            deferred: SpillQueue::new(CHANGE_SLOTS),
+            changes: SpillQueue::new(CHANGE_SLOTS),
+            wakes_at_ns: AtomicU64::new(u64::MAX),
             last_number: AtomicU64::new(0),
             has_ended: AtomicBool::new(false),
             wakers: SpillQueue::new(WAKER_SLOTS),
@@ -96,12 +77,16 @@ impl HelperThread {
 
     pub fn set(&self, at: Instant, job: TimerJob) -> u64 {
         let number = self.0.last_number.fetch_add(1, Ordering::Relaxed) + 1;
-        self.0.change(Change { at, number, job: Some(job) });
+        self.0.changes.push(Change { at, number, job: Some(job) });
+        let is_first = at.as_nanos() < self.0.wakes_at_ns.fetch_min(at.as_nanos(), Ordering::SeqCst);
+        if is_first || number.is_multiple_of(TIMERS_PER_WAKE) {
+            self.0.unpark();
+        }
         number
     }
 
     pub fn cancel(&self, at: Instant, number: u64) {
-        self.0.change(Change { at, number, job: None });
+        self.0.changes.push(Change { at, number, job: None });
     }
 }
 
@@ -117,43 +102,30 @@ impl Shared {
         self.thread.get().into_iter().for_each(Thread::unpark);
     }
 
-    fn change(&self, change: Change) {
-        // A cancellation must not overtake the deferred setting of its timer.
-        let Some(mut timers) = self.timers.try_lock().ok().filter(|_| self.deferred.is_empty()) else {
-            self.deferred.push(change);
-            return self.unpark();
-        };
-        let is_first = change.job.is_some() && timers.wakes_at.is_none_or(|wakes_at| change.at < wakes_at);
-        if is_first {
-            timers.wakes_at = Some(change.at);
-        }
-        let _cancelled = timers.apply(change);
-        drop(timers);
-        if is_first {
-            self.unpark();
-        }
-    }
-
     fn run(&self) {
+        let mut jobs: BTreeMap<(Instant, u64), TimerJob> = BTreeMap::new();
         while !self.has_ended.load(Ordering::Acquire) {
             self.wakers.pop().into_iter().for_each(Waker::wake);
-            let mut timers = self.timers.lock().unwrap_or_else(PoisonError::into_inner);
-            let changes = std::iter::from_fn(|| self.deferred.pop()).take(WAKER_SLOTS);
-            let cancelled = Vec::from_iter(changes.filter_map(|change| timers.apply(change)));
+            // A timer that was cancelled before it was due must not fire, so the time is read before the changes.
             let now = clock::now();
-            if let Some(due) = timers.jobs.first_entry().filter(|first| first.key().0 <= now) {
-                let job = due.remove();
-                drop((timers, cancelled));
-                job();
+            while let Some(Change { at, number, job }) = self.changes.pop() {
+                match job {
+                    Some(job) => jobs.insert((at, number), job),
+                    None => jobs.remove(&(at, number)),
+                };
+            }
+            if let Some(due) = jobs.first_entry().filter(|first| first.key().0 <= now) {
+                due.remove()();
                 continue;
             }
             // The time of a cancelled timer stays, so that its successors need not wake this thread.
-            let first = timers.jobs.keys().next().map(|(at, _)| *at);
-            timers.wakes_at = first.into_iter().chain(timers.wakes_at.filter(|at| *at > now)).min();
-            let time = timers.wakes_at.map(|at| at - now);
-            drop((timers, cancelled));
+            let planned_ns = Some(self.wakes_at_ns.load(Ordering::SeqCst)).filter(|at| *at > now.as_nanos());
+            let first_ns = jobs.keys().next().map(|(at, _)| at.as_nanos());
+            let wakes_at_ns = planned_ns.into_iter().chain(first_ns).min().unwrap_or(u64::MAX);
+            self.wakes_at_ns.store(wakes_at_ns, Ordering::SeqCst);
             // A job or a waker may have used up the token of an unpark.
-            if self.wakers.is_empty() && self.deferred.is_empty() && !self.has_ended.load(Ordering::Acquire) {
+            if self.wakers.is_empty() && self.changes.is_empty() && !self.has_ended.load(Ordering::Acquire) {
+                let time = (wakes_at_ns < u64::MAX).then(|| Instant::from_nanos(wakes_at_ns) - now);
                 let time = time.into_iter().chain(self.relay.as_ref().map(|_| RELAYED_SLEEP_MAX)).min();
                 time.map_or_else(thread::park, thread::park_timeout);
             }
@@ -169,22 +141,31 @@ impl Wake for Shared {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::channel;
+    use std::sync::mpsc::{RecvTimeoutError, channel};
 
     use super::*;
 
     #[test]
-    fn timers_are_set_and_cancelled_while_another_thread_stands_still_with_the_lock() {
+    fn a_cancelled_timer_is_freed_and_does_not_fire() {
         let helper = HelperThread::start("test", CoreMask::of_main_thread(), None).unwrap();
         let (fire, fired) = channel();
         let set = |name: &'static str, at| {
             let fire = fire.clone();
             helper.set(at, Box::new(move || fire.send(name).unwrap()))
         };
-        let (held, now) = (helper.0.timers.lock().unwrap(), clock::now());
+        let (release, released) = channel::<()>();
+        helper.set(Instant::ZERO, Box::new(move || _ = released.recv()));
+        let now = clock::now();
         helper.cancel(now, set("cancelled", now));
         set("kept", now);
-        drop(held);
+        drop(release);
         assert_eq!(fired.recv().unwrap(), "kept");
+
+        let later = now + Duration::from_secs(3600);
+        let (owned, freed) = channel::<()>();
+        helper.set(later, Box::new(|| {}));
+        helper.cancel(later, helper.set(later, Box::new(move || drop(owned))));
+        (0..TIMERS_PER_WAKE).for_each(|_| helper.cancel(later, set("cancelled", later)));
+        assert_eq!(freed.recv_timeout(Duration::from_secs(120)), Err(RecvTimeoutError::Disconnected));
     }
 }

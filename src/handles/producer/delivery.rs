@@ -14,10 +14,10 @@ use highwater_base::fork::Owner;
 use highwater_shards::reactor::passing::WorkFlag;
 use smallvec::SmallVec;
 
-use super::lock::try_lock;
 use crate::coalescing::WaiterInterest;
 use crate::errands::TryCall;
 use crate::handle::{Error, GroupEntry, GroupMember, GroupOutcome, Pending, Result, wait_on, wait_on_for};
+use crate::lock::try_lock;
 
 /// Where a record was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,7 +5,6 @@ mod delivery;
 mod failures;
 mod index_set;
 mod line;
-mod lock;
 mod overflow;
 mod send_queue;
 mod sender;
@@ -175,9 +174,9 @@ impl ProducerBuilder {
 ///
 /// The steady state excludes errors, changes of the metadata, and loads that need more memory than the last minute did.
 ///
-/// If another thread has the producer's lock, a call spins for up to 20 µs. It then leaves a copy of its record to that
-/// thread, and a claim allocates its room. Only if the buffer may be full, or 256 KiB of such copies wait, does the call
-/// spin on, and it sleeps after 100 ms.
+/// These calls never wait for another thread. If one has the producer's lock, a call spins for up to 20 µs, and then
+/// leaves a copy of its record to that thread. A claim then allocates its room, and so do copies beyond the first 256
+/// or 32 KiB. Such a call cannot use its partition's share of the buffer, so it finds the buffer full a little sooner.
 pub struct Producer(
     Arc<ProducerHandle>,
     /// The number of failed records that this clone's flushes need not report.

@@ -1,68 +1,163 @@
 //! Copies of records whose thread must not wait, and has found the producer locked by a thread that has lost its core.
-//! The next holder of the lock moves them into their batches. This module does no I/O.
+//! The next holder of the lock moves them into their batches. This module does no I/O, and takes no lock.
 
-use std::ops::Range;
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use super::delivery::{BatchTicket, Hold, RecordTicket};
+use bytes::{Buf as _, BufMut as _};
+use highwater_shards::reactor::passing::SpillQueue;
+
+use super::delivery::{BatchTicket, Hold, RecordTicket, Runs, Woken};
 use crate::record::Record;
 
-/// A shard may have to move the records, so there are not more than it copies in a usual turn.
-const BYTES_MAX: usize = 256 << 10;
-/// [`Overflow::reserve`] makes room for about what a thread adds during another's time slice.
+/// A producer reserves memory at this `try_` call, so that one which is hardly used has none.
+const CALLS_BEFORE_RESERVE: u64 = 64;
+/// That is room for about what a thread adds during another's time slice.
 const RESERVED_RECORDS: usize = 256;
 const RESERVED_BYTES: usize = 32 << 10;
 
-#[derive(Default)]
+/// The side that threads use without the producer's lock.
 pub(super) struct Overflow {
-    /// Its fate will say where the records have gone.
-    pub ticket: Option<Arc<BatchTicket>>,
-    records: Vec<CopiedRecord>,
-    /// Where the key, the value, and the name and value of each header are in `bytes`.
-    fields: Vec<Option<Range<usize>>>,
-    bytes: Vec<u8>,
-    buffered_bytes: usize,
+    records: SpillQueue<Box<CopiedRecord>>,
+    /// The size of `records`.
+    bytes: AtomicUsize,
+    /// How much any record could add to the buffer when the lock was last free.
+    room_bytes: AtomicUsize,
+    blanks: OnceLock<Box<SpillQueue<Box<CopiedRecord>>>>,
 }
 
-struct CopiedRecord {
+pub(super) struct CopiedRecord {
+    /// Its fate says which batch has taken the record.
+    ticket: Arc<BatchTicket>,
     partition: Option<u32>,
     timestamp_ms: Option<i64>,
-    headers: usize,
+    /// The key, the value, and the name and value of each header. Each follows its length, which is -1 for null.
+    fields: Vec<u8>,
+    /// The capacity that `fields` keeps for the next record, or 0 if this copy is not a part of the reserve.
+    reserved_bytes: usize,
+}
+
+impl CopiedRecord {
+    fn blank(reserved_bytes: usize, hold: &Arc<Hold>) -> Box<Self> {
+        let fields = Vec::with_capacity(reserved_bytes);
+        let ticket = BatchTicket::new(0, hold);
+        Box::new(Self { ticket, partition: None, timestamp_ms: None, fields, reserved_bytes })
+    }
+
+    fn fill(&mut self, record: &Record<'_>) {
+        self.partition = record.partition;
+        self.timestamp_ms = record.timestamp_ms;
+        let headers = record.headers.iter().flat_map(|(name, value)| [Some(*name), *value]);
+        for field in [record.key, record.value].into_iter().chain(headers) {
+            self.fields.put_i64(field.map_or(-1, |field| field.len() as i64));
+            self.fields.put_slice(field.unwrap_or_default());
+        }
+    }
+
+    pub fn record(&self) -> Record<'_> {
+        let mut rest = self.fields.as_slice();
+        let mut fields = std::iter::from_fn(|| {
+            let len = usize::try_from(rest.try_get_i64().ok()?).ok();
+            Some(len.and_then(|len| rest.split_off(..len)))
+        });
+        let key = fields.next().flatten();
+        let value = fields.next().flatten();
+        let headers = std::iter::from_fn(|| Some((fields.next()??, fields.next()?))).collect();
+        Record { key, value, headers, partition: self.partition, timestamp_ms: self.timestamp_ms }
+    }
+
+    /// Leads those who wait for the record to its place in a batch.
+    pub fn forward(&self, to: RecordTicket, woken: &mut Woken) {
+        self.ticket.split(Runs::from_iter([(0, to)]), woken);
+    }
 }
 
 impl Overflow {
-    pub fn reserve(&mut self, hold: &Arc<Hold>) {
-        self.ticket.get_or_insert_with(|| BatchTicket::new(0, hold));
-        self.records.reserve(RESERVED_RECORDS);
-        self.fields.reserve(2 * RESERVED_RECORDS);
-        self.bytes.reserve(RESERVED_BYTES);
+    pub fn new() -> Self {
+        let records = SpillQueue::new(RESERVED_RECORDS);
+        Self { records, bytes: 0.into(), room_bytes: 0.into(), blanks: OnceLock::new() }
     }
 
-    /// Copies a record, if all of them together fit into `room_bytes`.
-    pub fn push(&mut self, record: &Record<'_>, room_bytes: usize, hold: &Arc<Hold>) -> Option<RecordTicket> {
-        self.buffered_bytes =
-            Some(self.buffered_bytes + record.bytes()).filter(|sum| *sum <= room_bytes.min(BYTES_MAX))?;
-        let headers = record.headers.iter().flat_map(|(name, value)| [Some(*name), *value]);
-        for field in [record.key, record.value].into_iter().chain(headers) {
-            let start = self.bytes.len();
-            self.bytes.extend_from_slice(field.unwrap_or_default());
-            self.fields.push(field.map(|_| start..self.bytes.len()));
-        }
-        let Record { partition, timestamp_ms, .. } = *record;
-        self.records.push(CopiedRecord { partition, timestamp_ms, headers: record.headers.len() });
-        Some(self.ticket.get_or_insert_with(|| BatchTicket::new(0, hold)).at(self.records.len() as u32 - 1))
+    /// Whether the buffer can take one more record, which may exceed it.
+    pub fn has_room(&self) -> bool {
+        self.bytes.load(Ordering::Acquire) < self.room_bytes.load(Ordering::Relaxed)
     }
 
-    /// Passes each record to `take` with its index, and forgets it.
-    pub fn drain(&mut self, mut take: impl FnMut(u32, &Record<'_>)) {
-        let mut fields = self.fields.drain(..);
-        let mut next = || fields.next().expect("each field has an entry").map(|range| &self.bytes[range]);
-        for (index, CopiedRecord { partition, timestamp_ms, headers }) in (0..).zip(self.records.drain(..)) {
-            let (key, value) = (next(), next());
-            let headers = (0..headers).map(|_| (next().unwrap_or_default(), next())).collect();
-            take(index, &Record { key, value, headers, partition, timestamp_ms });
+    #[inline]
+    pub fn set_room(&self, bytes: usize) {
+        self.room_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    pub fn push(&self, record: &Record<'_>, hold: &Arc<Hold>) -> RecordTicket {
+        let blank = self.blanks.get().and_then(|blanks| blanks.pop());
+        let mut copy = blank.unwrap_or_else(|| CopiedRecord::blank(0, hold));
+        copy.fill(record);
+        let ticket = copy.ticket.at(0);
+        self.bytes.fetch_add(record.bytes(), Ordering::Relaxed);
+        self.records.push(copy);
+        ticket
+    }
+
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    /// Takes the oldest record, which counts until [`Self::on_moved`]. The caller has the producer's lock.
+    pub fn pop(&self) -> Option<Box<CopiedRecord>> {
+        self.records.pop()
+    }
+
+    /// Notes that the buffer has taken `bytes` over, which leaves `room_bytes` there.
+    pub fn on_moved(&self, bytes: usize, room_bytes: usize) {
+        self.set_room(room_bytes);
+        self.bytes.fetch_sub(bytes, Ordering::Release);
+    }
+}
+
+/// Supplies an [`Overflow`] with blank copies, so that it need not allocate. The producer's lock guards this.
+#[derive(Default)]
+pub(super) struct OverflowReserve {
+    calls: u64,
+    /// The copies for whose tickets the program may still have a `Delivery`.
+    used: VecDeque<Box<CopiedRecord>>,
+}
+
+impl OverflowReserve {
+    /// Notes a `try_` call for a record of `bytes`.
+    #[inline]
+    pub fn on_call(&mut self, overflow: &Overflow, bytes: usize, hold: &Arc<Hold>) {
+        self.calls += 1;
+        if self.calls == CALLS_BEFORE_RESERVE {
+            self.fill(overflow, bytes, hold);
+        } else if !self.used.is_empty() {
+            self.renew_oldest(overflow);
         }
-        self.bytes.clear();
-        self.buffered_bytes = 0;
+    }
+
+    #[cold]
+    fn fill(&mut self, overflow: &Overflow, record_bytes: usize, hold: &Arc<Hold>) {
+        let bytes = (2 * record_bytes).min(RESERVED_BYTES);
+        let count = (2 * RESERVED_BYTES / bytes).min(RESERVED_RECORDS);
+        let blanks = overflow.blanks.get_or_init(|| SpillQueue::new(count).into());
+        (0..count).for_each(|_| blanks.push(CopiedRecord::blank(bytes, hold)));
+        self.used.reserve(count);
+    }
+
+    #[cold]
+    fn renew_oldest(&mut self, overflow: &Overflow) {
+        let mut copy = self.used.pop_front().expect("there is one");
+        let Some(ticket) = Arc::get_mut(&mut copy.ticket) else { return self.used.push_back(copy) };
+        ticket.renew(0);
+        overflow.blanks.get().expect("the copy is from there").push(copy);
+    }
+
+    pub fn keep(&mut self, mut copy: Box<CopiedRecord>) {
+        if copy.reserved_bytes > 0 {
+            copy.fields.clear();
+            copy.fields.shrink_to(copy.reserved_bytes);
+            self.used.push_back(copy);
+        }
     }
 }

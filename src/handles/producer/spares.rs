@@ -67,15 +67,11 @@ impl Spares {
 
     /// Takes what an acknowledged batch leaves.
     pub fn keep(&mut self, ticket: Arc<BatchTicket>, bytes: Bytes) {
-        self.keep_ticket(ticket);
-        self.keep_buffer(bytes);
-    }
-
-    pub fn keep_ticket(&mut self, ticket: Arc<BatchTicket>) {
         if self.tickets.len() == TICKETS_MAX {
             self.tickets.pop_front();
         }
         self.tickets.push_back(ticket);
+        self.keep_buffer(bytes);
     }
 
     /// Keeps the memory of `bytes`, if nothing else refers to it.

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 
 use super::inbound::InboundBuffer;
 use super::outbound::OutboundBuffer;
+use super::session_handle::HandleReceiver;
 use super::wakes::SessionWaker;
 use super::{ProtocolCoreState, SessionHandle, TIME_MAX};
 use crate::handle::{Error, ErrorKind, Result};
@@ -59,12 +60,12 @@ pub(super) struct SessionState {
     is_login_refused: Cell<bool>,
     /// Whether the task that is being polled waits for a frame that will never come.
     is_starved: Cell<bool>,
-    handle: OnceCell<SessionHandle>,
+    handle: OnceCell<HandleReceiver>,
 }
 
 impl SessionState {
     pub fn is_disconnected(&self) -> bool {
-        self.is_disconnected.get() || self.handle.get().is_some_and(SessionHandle::wants_disconnect)
+        self.is_disconnected.get() || self.handle.get().is_some_and(HandleReceiver::wants_disconnect)
     }
 
     /// Changes the inbound buffer, cuts the next frame, and wakes the task that waits for it.
@@ -105,6 +106,8 @@ impl SessionState {
     /// Takes the frames of other threads for as long as there is room.
     pub fn forward_handle(&self) {
         let Some(handle) = self.handle.get() else { return };
+        // Cancelled frames are freed even if the client reads nothing.
+        handle.collect();
         while self.has_room() && handle.forward(&self.outbound) {}
     }
 
@@ -261,19 +264,19 @@ impl Session {
     pub fn handle(&self) -> SessionHandle {
         let open = || {
             let SessionState { waker, core, outbound, .. } = &*self.shared;
-            let handle = SessionHandle::new(Arc::clone(waker).into(), core.limits.unsent_bytes);
+            let receiver = HandleReceiver::new(Arc::clone(waker).into(), core.limits.unsent_bytes);
             if self.is_closed() {
-                handle.close(outbound);
+                receiver.close(outbound);
             }
             // Like any task, this keeps the connection open behind the client's last frame.
-            let watched = handle.clone();
+            let watched = receiver.handle.clone();
             self.spawn(async move {
                 watched.closed().await;
                 Ok(())
             });
-            handle
+            receiver
         };
-        self.shared.handle.get_or_init(open).clone()
+        self.shared.handle.get_or_init(open).handle.clone()
     }
 
     /// Runs a task beside the session's other ones. The connection is closed if it fails.

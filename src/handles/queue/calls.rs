@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_types, reason = "driver: answers arrive on other threads")]
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use futures_util::future::{BoxFuture, join_all};
 use highwater_queues::wire::{QueueCall, QueueReply, QueueRequest, TakeLimits};
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError};
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 use crate::handle::{Error, ErrorKind, Result};
 use crate::handle_env::HandleEnv;
@@ -48,19 +49,32 @@ pub(super) struct WorkerCalls {
     watched_leaders: Vec<LeaderCalls>,
     /// While the worker waits for jobs: the partitions whose watches have ended, and that it has not asked yet.
     woken: Mutex<Option<BTreeSet<u32>>>,
-    settlements: watch::Sender<Settlements>,
+    settlements: Arc<Settlements>,
 }
 
 /// How many calls that settle jobs have no answer yet, and how many have failed since a stop began.
 #[derive(Default)]
 struct Settlements {
-    open: usize,
-    failed: usize,
+    open: AtomicUsize,
+    failed: AtomicUsize,
+    on_last_answer: Notify,
+}
+
+impl Settlements {
+    async fn all_answered(&self) {
+        loop {
+            let last_answer = self.on_last_answer.notified();
+            if self.open.load(Ordering::SeqCst) == 0 {
+                return;
+            }
+            last_answer.await;
+        }
+    }
 }
 
 /// Counts a settlement as open until it is dropped.
 struct OpenSettlement {
-    of: watch::Sender<Settlements>,
+    of: Arc<Settlements>,
     is_done: bool,
 }
 
@@ -72,19 +86,21 @@ impl OpenSettlement {
 
 impl Drop for OpenSettlement {
     fn drop(&mut self) {
-        self.of
-            .send_modify(|of| (of.open, of.failed) = (of.open - 1, of.failed + usize::from(!self.is_done)));
+        self.of.failed.fetch_add(usize::from(!self.is_done), Ordering::SeqCst);
+        if self.of.open.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.of.on_last_answer.notify_waiters();
+        }
     }
 }
 
 impl AcceptedWork for WorkerCalls {
     fn finish(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
-        self.settlements.send_modify(|of| of.failed = 0);
+        self.settlements.failed.store(0, Ordering::SeqCst);
         Box::pin(async move {
             while !self.leave().await && !self.env.has_stopped() {
                 self.env.sleep(RETRY_BACKOFF).await;
             }
-            if self.settlements.borrow().failed == 0 {
+            if self.settlements.failed.load(Ordering::SeqCst) == 0 {
                 return Ok(());
             }
             Err(Error::new(ErrorKind::NotAvailable, self.unsettled()))
@@ -92,8 +108,8 @@ impl AcceptedWork for WorkerCalls {
     }
 
     fn abandon(&self) -> Undone {
-        let Settlements { open, failed } = *self.settlements.borrow();
-        if open + failed > 0 {
+        let Settlements { open, failed, .. } = &*self.settlements;
+        if open.load(Ordering::SeqCst) + failed.load(Ordering::SeqCst) > 0 {
             return Undone::Work(self.unsettled());
         }
         Undone::Leaving(format!(
@@ -137,7 +153,7 @@ impl WorkerCalls {
             leaders: leaders(),
             watched_leaders: std::iter::repeat_with(leaders).take(watched).collect(),
             woken: Mutex::default(),
-            settlements: watch::Sender::default(),
+            settlements: Arc::default(),
             topic,
         });
         env.stop.register(&calls).map(|()| calls)
@@ -152,10 +168,10 @@ impl WorkerCalls {
     pub fn leave(&self) -> impl Future<Output = bool> + Send + use<> {
         let led = (0..self.partitions()).filter(|index| self.leader(*index).is_some());
         let left = join_all(led.map(|index| self.call(index, QueueRequest::Leave)));
-        let mut settlements = self.settlements.subscribe();
+        let settlements = Arc::clone(&self.settlements);
         async move {
             let replies = left.await;
-            let _ = settlements.wait_for(|of| of.open == 0).await;
+            settlements.all_answered().await;
             !replies.iter().any(|reply| matches!(reply, Ok((QueueReply::Doubtful, _))))
         }
     }
@@ -252,8 +268,8 @@ impl WorkerCalls {
             woken.remove(&index);
         }
         let settlement = matches!(verb, QueueRequest::Settle(_)).then(|| {
-            self.settlements.send_modify(|of| of.open += 1);
-            OpenSettlement { of: self.settlements.clone(), is_done: false }
+            self.settlements.open.fetch_add(1, Ordering::SeqCst);
+            OpenSettlement { of: Arc::clone(&self.settlements), is_done: false }
         });
         let observe = move |answer: &Answer| settlement.into_iter().for_each(|open| open.on_answer(answer));
         let (answer, topic) = (self.leaders.call(index, self.op(verb), observe), Arc::clone(&self.topic));
@@ -274,7 +290,11 @@ impl WorkerCalls {
         let calls = Arc::downgrade(self);
         let on_wake = move |_: &Answer| {
             let Some(calls) = calls.upgrade() else { return };
-            let is_taking = calls.woken().as_mut().map(|woken| woken.insert(index)).is_some();
+            // A shard does not wait for the worker's thread. At worst, another worker wakes for nothing.
+            let is_taking = calls
+                .woken
+                .try_lock()
+                .is_ok_and(|mut woken| woken.as_mut().map(|woken| woken.insert(index)).is_some());
             if !is_taking {
                 calls.wake_another(index);
             }

@@ -284,6 +284,7 @@ mod tests {
             remote: None,
             stop: Default::default(),
             pools: Default::default(),
+            last_image: Default::default(),
         };
         QueueBuilder::new(&env.into(), "g", "jobs")
     }

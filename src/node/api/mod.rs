@@ -282,6 +282,7 @@ impl Engine {
             remote: None,
             stop: Default::default(),
             pools: Default::default(),
+            last_image: Default::default(),
         };
         let env = Arc::new(env);
         let services = on_cores.start(&hosts, &env, &node.addresses.protocols, &node.ready, &settings);

@@ -11,8 +11,8 @@ use highwater_shards::batch::{BatchWriter, HEADER_BYTES};
 use super::{Sender, State};
 use crate::errands::TryCall;
 use crate::handle::Error;
+use crate::lock::{lock_soon, try_lock};
 use crate::producer::delivery::{Delivery, RecordTicket};
-use crate::producer::lock::{lock, lock_soon, try_lock};
 use crate::producer::send_queue::{Draft, PublishCall};
 use crate::record::{Headers, Record};
 
@@ -45,13 +45,11 @@ impl<'a> Claim<'a> {
     ) -> Result<Self, Record<'a>> {
         assert!(i32::try_from(len).is_ok(), "a value of {len} bytes fits into no batch");
         let bytes = record.bytes() - record.value.map_or(0, <[u8]>::len) + len;
-        let take_lock =
-            || lock_soon(&sender.state).or_else(|| (bytes > sender.sure_room()).then(|| lock(&sender.state)));
-        let state = if sender.is_inherited() { None } else { take_lock() };
+        let state = if sender.is_inherited() { None } else { lock_soon(&sender.state) };
         let lend = |state: &mut State| {
             let call = PublishCall { bytes, ..sender.call(state, &record) };
             let index = sender.partition_of(state, &call);
-            sender.count_try(state);
+            state.overflow_reserve.on_call(&sender.overflow, bytes, &sender.hold);
             (state.failures.is_stopping() || sender.may_enter(state, index, bytes)).then(|| {
                 let queue = state.queues.get_mut(index as usize);
                 (queue.map(|(queue, _)| queue.lend(&call, &mut state.spares)), call.wall_ms)
@@ -59,7 +57,9 @@ impl<'a> Claim<'a> {
         };
         let lent = match state {
             Some(state) => sender.with_locked(state, lend),
-            None => Some((None, sender.env.wall_ms())),
+            None => {
+                (sender.is_inherited() || sender.overflow.has_room()).then(|| (None, sender.env.wall_ms()))
+            }
         };
         let Some((draft, wall_ms)) = lent else { return Err(record) };
         let mut draft = draft.unwrap_or_else(|| Draft::Whole(BatchWriter::with_capacity(bytes)));
@@ -80,11 +80,11 @@ impl<'a> Claim<'a> {
         if sender.is_inherited() {
             return RecordTicket::refused(Error::stopped()).into_delivery();
         }
-        let state = lock_soon(&sender.state);
-        let left = state.is_none().then(|| sender.overflow(&self.whole_record())).flatten();
-        let add =
-            || sender.with_locked(state.unwrap_or_else(|| lock(&sender.state)), |state| self.add(state));
-        left.unwrap_or_else(add).into_delivery()
+        let ticket = match lock_soon(&sender.state) {
+            Some(state) => sender.with_locked(state, |state| self.add(state)),
+            None => sender.leave_record(&self.whole_record()),
+        };
+        ticket.into_delivery()
     }
 
     fn whole_record(&mut self) -> Record<'_> {

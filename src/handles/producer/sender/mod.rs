@@ -1,6 +1,6 @@
 //! What the clones of a producer share: its buffer, the calls that wait for room, and a queue for each partition.
 //!
-//! One lock guards all of it. Shards and helper threads must never wait for that lock. So they leave a notice, and handle
+//! One lock guards all of it. The engine's threads must never wait for that lock. So they leave a notice, and handle
 //! it only if `try_lock` succeeds. Otherwise the lock's holder does: every thread looks for notices after unlocking.
 //! The program's wakers run only then too, since they may publish.
 
@@ -12,8 +12,8 @@ mod notices;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -32,14 +32,14 @@ use super::delivery::{Delivery, Hold, RecordTicket, Woken};
 use super::failures::Failures;
 use super::index_set::IndexSet;
 use super::line::{Fill, Lines, NO_SHARE, Spot};
-use super::lock::{lock, lock_soon};
-use super::overflow::Overflow;
+use super::overflow::{Overflow, OverflowReserve};
 use super::send_queue::{PartitionSendQueue, PublishCall, SendOptions, too_large};
 use super::spares::Spares;
 use crate::coalescing;
 use crate::errands::{Errands, slots_for};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::handle_env::{HandleEnv, ProducerIdAndEpoch};
+use crate::lock::{lock, lock_soon};
 use crate::metadata::image::{Image, Topic};
 use crate::pool::NO_DESCRIPTORS;
 use crate::record::{OwnedRecord, Record, negative_timestamp};
@@ -74,11 +74,7 @@ pub(super) struct Sender {
     reworks: Arc<Errands<Notifier>>,
     notices: SpillQueue<Notice>,
     has_notices: WorkFlag,
-    /// The engine's threads hold this lock only for a swap. `has_overflow` changes under it.
-    overflow: Mutex<Overflow>,
-    has_overflow: AtomicBool,
-    /// How much any record could add to the buffer when the lock was last free.
-    sure_room_bytes: AtomicUsize,
+    overflow: Overflow,
     acks: Acks,
     buffer_bytes: usize,
     options: SendOptions,
@@ -115,9 +111,7 @@ struct State {
     /// The partitions that have records, and those of them that are coalescing or growing.
     busy: IndexSet,
     held: IndexSet,
-    /// The number of `try_` calls, and the empty overflow that replaces one with records.
-    tries: u64,
-    next_overflow: Overflow,
+    overflow_reserve: OverflowReserve,
     /// The time for which a quota has held any partition back, and the end of the last pause.
     throttled: Duration,
     throttled_until: Instant,
@@ -213,9 +207,7 @@ impl Sender {
                 env,
                 notices: SpillQueue::new(slots.min(NOTICE_SLOTS_MAX)),
                 has_notices: WorkFlag::default(),
-                overflow: Mutex::default(),
-                has_overflow: AtomicBool::new(false),
-                sure_room_bytes: AtomicUsize::new(0),
+                overflow: Overflow::new(),
                 acks,
                 buffer_bytes,
                 options,
@@ -245,13 +237,12 @@ impl Sender {
         if self.is_inherited() {
             return Some(RecordTicket::refused(Error::stopped()));
         }
-        let state = match self.lock_or_overflow(record) {
-            Ok(state) => state,
-            Err(ticket) => return Some(ticket),
+        let Some(state) = lock_soon(&self.state) else {
+            return self.overflow.has_room().then(|| self.leave_record(record));
         };
         self.with_locked(state, |state| {
-            self.count_try(state);
             let call = self.call(state, record);
+            state.overflow_reserve.on_call(&self.overflow, call.bytes, &self.hold);
             let index = self.partition_of(state, &call);
             self.push_if_room(state, index, &call)
         })
@@ -262,10 +253,10 @@ impl Sender {
         if self.is_inherited() {
             return Ok(RecordTicket::refused(Error::stopped()));
         }
-        let state = match is_shard_thread().then(|| self.lock_or_overflow(record)) {
-            Some(Ok(state)) => state,
-            Some(Err(ticket)) => return Ok(ticket),
-            None => lock(&self.state),
+        let state = match lock_soon(&self.state) {
+            Some(state) => state,
+            None if is_shard_thread() && self.overflow.has_room() => return Ok(self.leave_record(record)),
+            None => self.state.lock().unwrap_or_else(PoisonError::into_inner),
         };
         self.with_locked(state, |state| {
             let call = self.call(state, record);
@@ -281,12 +272,12 @@ impl Sender {
         })
     }
 
-    /// Reads the clocks. That needs the lock, or the timestamps and deadlines of several threads would go backwards.
     #[inline]
     pub fn is_inherited(&self) -> bool {
         self.env.is_inherited()
     }
 
+    /// Reads the clocks. That needs the lock, or the timestamps and deadlines of several threads would go backwards.
     #[inline(always)]
     fn call<'a>(&self, state: &mut State, record: &'a Record<'a>) -> PublishCall<'a> {
         let now = self.env.now();
@@ -359,8 +350,8 @@ impl Sender {
     #[inline]
     fn with_locked<T>(&self, mut state: MutexGuard<'_, State>, work: impl FnOnce(&mut State) -> T) -> T {
         // Earlier records of this thread may be there.
-        if self.has_overflow.load(Ordering::Relaxed) {
-            self.take_overflow(&mut state, lock(&self.overflow));
+        if !self.overflow.is_empty() {
+            self.take_overflow(&mut state);
         }
         let outcome = work(&mut state);
         if self.release(state) {
@@ -369,16 +360,7 @@ impl Sender {
         outcome
     }
 
-    /// Takes the lock, or else leaves the record in the overflow, if it can.
-    #[inline(always)]
-    fn lock_or_overflow(&self, record: &Record<'_>) -> Result<MutexGuard<'_, State>, RecordTicket> {
-        match lock_soon(&self.state) {
-            Some(state) => Ok(state),
-            None => self.overflow(record).map_or_else(|| Ok(lock(&self.state)), Err),
-        }
-    }
-
-    /// Lets in who has room now, and unlocks. Returns whether the caller has to look for notices.
+    /// Admits the waiting calls that now fit, and unlocks. Returns whether the caller has to look for notices.
     #[inline]
     fn release(&self, state: MutexGuard<'_, State>) -> bool {
         if state.may_admit || state.orphan.is_some() || !state.after_unlock.is_empty() {
@@ -391,12 +373,7 @@ impl Sender {
 
     #[inline]
     fn unlock(&self, state: MutexGuard<'_, State>) {
-        let room = if state.lines.is_empty() { state.fill.common_room() } else { 0 };
-        self.sure_room_bytes.store(room, Ordering::Relaxed);
-    }
-
-    fn sure_room(&self) -> usize {
-        self.sure_room_bytes.load(Ordering::Relaxed)
+        self.overflow.set_room(state.sure_room());
     }
 
     #[inline(never)]
@@ -501,10 +478,7 @@ impl Sender {
         let (this, last_call) = (self.this.upgrade().expect("the caller holds it"), state.last_call);
         self.env.spawn(async move {
             let _ = this.env.load_topic(&this.topic).await;
-            this.with(|state| {
-                this.refresh(state);
-                (state.looked_up, state.is_looking_up, state.may_admit) = (last_call, false, true);
-            });
+            Notifier(this.this.clone()).send(Notice::LookedUp(last_call));
         });
     }
 
@@ -726,11 +700,7 @@ impl Sender {
             while this.strong_count() > 0 {
                 match env.new_identity().await {
                     Err(error) if error.is_retriable() => env.sleep(IDENTITY_RETRY).await,
-                    identity => {
-                        return this
-                            .upgrade()
-                            .map_or((), |this| this.with(|state| this.on_identity(state, identity)));
-                    }
+                    identity => return Notifier(this).send(Notice::Identity(identity)),
                 }
             }
         });
@@ -772,6 +742,12 @@ impl Sender {
 }
 
 impl State {
+    /// Returns how much any record could add to the buffer, without overtaking one that waits.
+    #[inline]
+    fn sure_room(&self) -> usize {
+        if self.lines.is_empty() { self.fill.common_room() } else { 0 }
+    }
+
     /// A node pauses the whole connection, so a pause that one partition has heard of holds for all.
     fn share_pause(&mut self, index: usize, now: Instant) {
         let (from, until) = (self.throttled_until.max(now), self.queues[index].0.throttled_until);

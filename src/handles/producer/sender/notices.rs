@@ -1,8 +1,7 @@
 //! What other threads leave for the holder of a producer's lock: answers, timers that are due, batches from the helper,
 //! and records in the overflow.
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::Weak;
 
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::reactor::outside::Answers;
@@ -10,21 +9,21 @@ use highwater_shards::time::Instant;
 
 use super::{Sender, State};
 use crate::errands::Runner;
-use crate::handle::Error;
-use crate::producer::delivery::{RecordTicket, Runs};
-use crate::producer::lock::{lock, try_lock};
-use crate::producer::overflow::Overflow;
+use crate::handle::{Error, Result};
+use crate::handle_env::ProducerIdAndEpoch;
+use crate::lock::try_lock;
+use crate::producer::delivery::RecordTicket;
 use crate::producer::send_queue::{Rework, Reworked};
 use crate::record::Record;
 use crate::timer::Alarm;
-
-/// A producer reserves memory for its overflow at this `try_` call, so that one which is hardly used has none.
-const TRIES_BEFORE_RESERVE: u64 = 64;
 
 pub(super) enum Notice {
     Answer(Token, Answer),
     Due(Due),
     Reworked(usize, Reworked),
+    Identity(Result<ProducerIdAndEpoch>),
+    /// A `Remote` has asked for the topic's partitions after the calls up to this number.
+    LookedUp(u64),
     /// Somebody has begun to wait for a record.
     Awaited,
     ShardEnded,
@@ -76,10 +75,8 @@ impl Sender {
     pub(super) fn serve_notices(&self) {
         while let Some(mut state) = try_lock(&self.state) {
             self.has_notices.take();
-            if self.has_overflow.load(Ordering::Relaxed)
-                && let Some(overflow) = try_lock(&self.overflow)
-            {
-                self.take_overflow(&mut state, overflow);
+            if !self.overflow.is_empty() {
+                self.take_overflow(&mut state);
             }
             while let Some(notice) = self.notices.pop() {
                 self.on_notice(&mut state, notice);
@@ -112,6 +109,13 @@ impl Sender {
                 state.spares.trim();
                 self.watch_spares(state, self.env.now());
             }
+            Notice::Identity(identity) => self.on_identity(state, identity),
+            Notice::LookedUp(last_call) => {
+                self.refresh(state);
+                state.looked_up = last_call;
+                state.is_looking_up = false;
+                state.may_admit = true;
+            }
             Notice::Awaited => self.end_holds(state),
             Notice::ShardEnded if state.ended.is_some() => {}
             Notice::ShardEnded => self.end(state, &Error::stopped()),
@@ -127,43 +131,23 @@ impl Sender {
         timer.get_or_insert_with(new).set(at);
     }
 
-    #[inline]
-    pub(super) fn count_try(&self, state: &mut State) {
-        state.tries += 1;
-        if state.tries == TRIES_BEFORE_RESERVE {
-            state.next_overflow.reserve(&self.hold);
-            lock(&self.overflow).reserve(&self.hold);
-        }
-    }
-
-    /// Accepts a record without the lock, if the buffer is sure to have room.
+    /// Accepts a record without the lock.
     #[cold]
-    pub(super) fn overflow(&self, record: &Record<'_>) -> Option<RecordTicket> {
-        let mut overflow = lock(&self.overflow);
-        let ticket = overflow.push(record, self.sure_room(), &self.hold);
-        self.has_overflow.fetch_or(ticket.is_some(), Ordering::Relaxed);
-        drop(overflow);
-        // Even without a new record, this thread may have kept the holder from the earlier ones.
+    pub(super) fn leave_record(&self, record: &Record<'_>) -> RecordTicket {
+        let ticket = self.overflow.push(record, &self.hold);
         self.has_notices.raise();
         self.serve_notices();
         ticket
     }
 
     #[cold]
-    pub(super) fn take_overflow(&self, state: &mut State, mut overflow: MutexGuard<'_, Overflow>) {
-        let mut taken = std::mem::replace(&mut *overflow, std::mem::take(&mut state.next_overflow));
-        self.has_overflow.store(false, Ordering::Relaxed);
-        drop(overflow);
-        let mut runs = Runs::new();
-        taken.drain(|index, record| {
-            let ticket = self.accept(state, record);
-            if runs.last().is_none_or(|(_, run)| !Arc::ptr_eq(&run.batch, &ticket.batch)) {
-                runs.push((index, ticket));
-            }
-        });
-        let ticket = taken.ticket.replace(state.spares.ticket(0, &self.hold)).expect("it had a record");
-        ticket.split(runs, &mut state.after_unlock.woken);
-        state.spares.keep_ticket(ticket);
-        state.next_overflow = taken;
+    pub(super) fn take_overflow(&self, state: &mut State) {
+        while let Some(copy) = self.overflow.pop() {
+            let record = copy.record();
+            let ticket = self.accept(state, &record);
+            self.overflow.on_moved(record.bytes(), state.sure_room());
+            copy.forward(ticket, &mut state.after_unlock.woken);
+            state.overflow_reserve.keep(copy);
+        }
     }
 }

@@ -27,7 +27,9 @@ fn records_are_accepted_in_order_while_the_lock_is_held() {
         let mut deliveries = Vec::with_capacity(values.len());
         deliveries.extend((0..80).map(|number| producer.try_enqueue(record(number)).unwrap()));
         // Calls that have met the lock were not counted, so the overflow may have no memory yet.
-        sender.with(|state| (state.tries..80).for_each(|_| sender.count_try(state)));
+        sender.with(|state| {
+            (0..64).for_each(|_| state.overflow_reserve.on_call(&sender.overflow, 60, &sender.hold))
+        });
         let held = lock(&sender.state);
         let enqueue =
             || deliveries.extend((80..89).map(|number| producer.try_enqueue(record(number)).unwrap()));
@@ -35,7 +37,6 @@ fn records_are_accepted_in_order_while_the_lock_is_held() {
         let mut claim = producer.try_claim(record(89), 1).unwrap();
         claim.value_mut()[0] = 89;
         deliveries.push(claim.commit());
-        assert!(sender.overflow(&Record::new(&vec![0; 1 << 20])).is_none());
         drop(held);
         deliveries.extend((90..100).map(|number| producer.enqueue(record(number)).wait().unwrap()));
         producer.flush().wait().unwrap();
@@ -51,6 +52,40 @@ fn records_are_accepted_in_order_while_the_lock_is_held() {
                 (read.offset(), Record::from(read).partition(placed.partition)),
                 (placed.offset, record(number))
             );
+        }
+    });
+}
+
+#[test]
+fn try_calls_fill_the_buffer_while_another_thread_stands_still_with_the_lock() {
+    with_producer("stalled", |_, producer, sender| {
+        let value = vec![7; 100_000];
+        let held = lock(&sender.state);
+        let room_bytes = held.sure_room();
+        let late_claim = producer.try_claim(Record::default(), 1).unwrap();
+        let mut deliveries =
+            Vec::from_iter(std::iter::from_fn(|| producer.try_enqueue(Record::new(&value)).ok()));
+        assert_eq!(deliveries.len(), room_bytes.div_ceil(Record::new(&value).bytes()));
+        assert!(producer.try_claim(Record::default(), 1).is_err());
+        deliveries.push(late_claim.commit());
+        drop(held);
+        producer.flush().wait().unwrap();
+        assert!(deliveries.iter().all(|delivery| delivery.try_recv().is_some_and(|placed| placed.is_ok())));
+        assert!(sender.overflow.has_room());
+    });
+}
+
+#[test]
+fn the_overflow_uses_its_reserve_again() {
+    with_producer("reserve", |_, producer, sender| {
+        let enqueue = |count| (0..count).for_each(|_| drop(producer.try_enqueue(Record::new("x")).unwrap()));
+        let call = |state: &mut State| state.overflow_reserve.on_call(&sender.overflow, 40, &sender.hold);
+        for _ in 0..3 {
+            sender.with(|state| (0..256).for_each(|_| call(state)));
+            let held = lock(&sender.state);
+            assert_eq!(allocation_counter::measure(|| enqueue(200)).count_total, 0);
+            drop(held);
+            producer.flush().wait().unwrap();
         }
     });
 }

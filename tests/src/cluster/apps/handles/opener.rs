@@ -31,7 +31,18 @@ impl Handles {
     ) -> Self {
         let control = asking(requests, |request, reply| (request, reply));
         let (gates, remote, stop, pools) = Default::default();
-        Self(Arc::new(HandleEnv { node, images, gates, control, defaults, world, remote, stop, pools }))
+        Self(Arc::new(HandleEnv {
+            node,
+            images,
+            gates,
+            control,
+            defaults,
+            world,
+            remote,
+            stop,
+            pools,
+            last_image: Default::default(),
+        }))
     }
 
     /// For a process without a node, which dials these addresses first.
