@@ -11,7 +11,7 @@ use highwater_shards::reactor::passing::SpillQueue;
 use super::delivery::{BatchTicket, Hold, RecordTicket, Runs, Woken};
 use crate::record::Record;
 
-/// A producer reserves memory at this `try_` call, so that one which is hardly used has none.
+/// A producer asks for a reserve at this `try_` call, so that one which is hardly used has none.
 const CALLS_BEFORE_RESERVE: u64 = 64;
 /// That is room for about what a thread adds during another's time slice.
 const RESERVED_RECORDS: usize = 256;
@@ -25,6 +25,8 @@ pub(super) struct Overflow {
     /// How much any record could add to the buffer when the lock was last free.
     room_bytes: AtomicUsize,
     blanks: OnceLock<Box<SpillQueue<Box<CopiedRecord>>>>,
+    /// The size of the blanks that are asked for and not made yet, or 0.
+    wanted_bytes: AtomicUsize,
 }
 
 pub(super) struct CopiedRecord {
@@ -46,6 +48,7 @@ impl CopiedRecord {
     }
 
     fn fill(&mut self, record: &Record<'_>) {
+        self.fields.reserve(record.bytes());
         self.partition = record.partition;
         self.timestamp_ms = record.timestamp_ms;
         let headers = record.headers.iter().flat_map(|(name, value)| [Some(*name), *value]);
@@ -76,7 +79,33 @@ impl CopiedRecord {
 impl Overflow {
     pub fn new() -> Self {
         let records = SpillQueue::new(RESERVED_RECORDS);
-        Self { records, bytes: 0.into(), room_bytes: 0.into(), blanks: OnceLock::new() }
+        Self {
+            records,
+            bytes: 0.into(),
+            room_bytes: 0.into(),
+            blanks: OnceLock::new(),
+            wanted_bytes: 0.into(),
+        }
+    }
+
+    /// Makes the reserve, if it is asked for. The engine's threads do this, because a `try_` call must not allocate.
+    #[inline]
+    pub fn supply(&self, hold: &Arc<Hold>) {
+        if self.wanted_bytes.load(Ordering::Relaxed) == 0 {
+            return;
+        }
+        let bytes = self.wanted_bytes.swap(0, Ordering::Relaxed);
+        if let Some(count) = (2 * RESERVED_BYTES).checked_div(bytes).map(|count| count.min(RESERVED_RECORDS))
+        {
+            let blanks = SpillQueue::new(count);
+            (0..count).for_each(|_| blanks.push(CopiedRecord::blank(bytes, hold)));
+            assert!(self.blanks.set(blanks.into()).is_ok(), "a reserve is asked for once");
+        }
+    }
+
+    #[cfg(test)]
+    pub fn has_reserve(&self) -> bool {
+        self.blanks.get().is_some()
     }
 
     /// Whether the buffer can take one more record, which may exceed it.
@@ -116,7 +145,7 @@ impl Overflow {
     }
 }
 
-/// Supplies an [`Overflow`] with blank copies, so that it need not allocate. The producer's lock guards this.
+/// Keeps an [`Overflow`] in blank copies, so that it need not allocate. The producer's lock guards this.
 #[derive(Default)]
 pub(super) struct OverflowReserve {
     calls: u64,
@@ -127,22 +156,14 @@ pub(super) struct OverflowReserve {
 impl OverflowReserve {
     /// Notes a `try_` call for a record of `bytes`.
     #[inline]
-    pub fn on_call(&mut self, overflow: &Overflow, bytes: usize, hold: &Arc<Hold>) {
+    pub fn on_call(&mut self, overflow: &Overflow, bytes: usize) {
         self.calls += 1;
         if self.calls == CALLS_BEFORE_RESERVE {
-            self.fill(overflow, bytes, hold);
+            self.used.reserve(RESERVED_RECORDS);
+            overflow.wanted_bytes.store((2 * bytes).min(RESERVED_BYTES), Ordering::Relaxed);
         } else if !self.used.is_empty() {
             self.renew_oldest(overflow);
         }
-    }
-
-    #[cold]
-    fn fill(&mut self, overflow: &Overflow, record_bytes: usize, hold: &Arc<Hold>) {
-        let bytes = (2 * record_bytes).min(RESERVED_BYTES);
-        let count = (2 * RESERVED_BYTES / bytes).min(RESERVED_RECORDS);
-        let blanks = overflow.blanks.get_or_init(|| SpillQueue::new(count).into());
-        (0..count).for_each(|_| blanks.push(CopiedRecord::blank(bytes, hold)));
-        self.used.reserve(count);
     }
 
     #[cold]

@@ -49,7 +49,7 @@ impl<'a> Claim<'a> {
         let lend = |state: &mut State| {
             let call = PublishCall { bytes, ..sender.call(state, &record) };
             let index = sender.partition_of(state, &call);
-            state.overflow_reserve.on_call(&sender.overflow, bytes, &sender.hold);
+            state.overflow_reserve.on_call(&sender.overflow, bytes);
             (state.failures.is_stopping() || sender.may_enter(state, index, bytes)).then(|| {
                 let queue = state.queues.get_mut(index as usize);
                 (queue.map(|(queue, _)| queue.lend(&call, &mut state.spares)), call.wall_ms)

@@ -242,7 +242,7 @@ impl Sender {
         };
         self.with_locked(state, |state| {
             let call = self.call(state, record);
-            state.overflow_reserve.on_call(&self.overflow, call.bytes, &self.hold);
+            state.overflow_reserve.on_call(&self.overflow, call.bytes);
             let index = self.partition_of(state, &call);
             self.push_if_room(state, index, &call)
         })

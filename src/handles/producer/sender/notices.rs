@@ -44,6 +44,10 @@ pub(super) struct Notifier(pub Weak<Sender>);
 impl Notifier {
     pub fn send(&self, notice: Notice) {
         if let Some(sender) = self.0.upgrade() {
+            // Only that notice comes from a thread of the program.
+            if !matches!(notice, Notice::Awaited) {
+                sender.overflow.supply(&sender.hold);
+            }
             sender.notices.push(notice);
             sender.has_notices.raise();
             sender.serve_notices();

@@ -16,6 +16,15 @@ fn with_producer(name: &str, test: impl FnOnce(&Remote, &Producer, &Sender)) {
     std::fs::remove_dir_all(folder).unwrap();
 }
 
+/// Does to the overflow what many `try_` calls and an answer would.
+fn fill_reserve(sender: &Sender) {
+    sender.with(|state| (0..256).for_each(|_| state.overflow_reserve.on_call(&sender.overflow, 60)));
+    Notifier(sender.this.clone()).send(Notice::Due(Due::Spares));
+    while !sender.overflow.has_reserve() {
+        std::thread::yield_now();
+    }
+}
+
 #[test]
 fn records_are_accepted_in_order_while_the_lock_is_held() {
     with_producer("overflow", |remote, producer, sender| {
@@ -26,10 +35,7 @@ fn records_are_accepted_in_order_while_the_lock_is_held() {
         };
         let mut deliveries = Vec::with_capacity(values.len());
         deliveries.extend((0..80).map(|number| producer.try_enqueue(record(number)).unwrap()));
-        // Calls that have met the lock were not counted, so the overflow may have no memory yet.
-        sender.with(|state| {
-            (0..64).for_each(|_| state.overflow_reserve.on_call(&sender.overflow, 60, &sender.hold))
-        });
+        fill_reserve(sender);
         let held = lock(&sender.state);
         let enqueue =
             || deliveries.extend((80..89).map(|number| producer.try_enqueue(record(number)).unwrap()));
@@ -79,9 +85,8 @@ fn try_calls_fill_the_buffer_while_another_thread_stands_still_with_the_lock() {
 fn the_overflow_uses_its_reserve_again() {
     with_producer("reserve", |_, producer, sender| {
         let enqueue = |count| (0..count).for_each(|_| drop(producer.try_enqueue(Record::new("x")).unwrap()));
-        let call = |state: &mut State| state.overflow_reserve.on_call(&sender.overflow, 40, &sender.hold);
         for _ in 0..3 {
-            sender.with(|state| (0..256).for_each(|_| call(state)));
+            fill_reserve(sender);
             let held = lock(&sender.state);
             assert_eq!(allocation_counter::measure(|| enqueue(200)).count_total, 0);
             drop(held);
