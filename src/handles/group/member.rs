@@ -115,11 +115,11 @@ impl GroupMemberTask {
             }
             if let Err(deleted) = self.member.check_topic() {
                 // As a member it would keep the partitions of a new topic of that name from the others.
-                break self.end(&deleted).unwrap_or(self.env.now());
+                break self.end(&deleted).await.unwrap_or(self.env.now());
             }
             self.commit().await;
             if self.committing.is_none()
-                && let Some(until) = self.hand_back()
+                && let Some(until) = self.hand_back().await
             {
                 break until;
             }
@@ -148,7 +148,7 @@ impl GroupMemberTask {
     async fn check_attendance(&mut self) -> Option<Instant> {
         let now = self.env.now();
         let (verdict, has_commits) = {
-            let mut state = self.member.lock();
+            let mut state = self.member.lock_async().await;
             (state.attendance.as_mut()?.check(now), state.commits.is_some() || self.committing.is_some())
         };
         if self.is_absent && verdict != Verdict::Stuck {
@@ -175,8 +175,8 @@ impl GroupMemberTask {
 
     /// Gives up what the program is done with, once no commit there is under way. Returns until when to try to leave, if
     /// the program has asked for that.
-    fn hand_back(&mut self) -> Option<Instant> {
-        let mut state = self.member.lock();
+    async fn hand_back(&mut self) -> Option<Instant> {
+        let mut state = self.member.lock_async().await;
         if state.leaves_until.is_some() && state.commits.is_none() && !state.holdings.has_claims() {
             state.holdings.lose_all();
             return state.leaves_until;
@@ -190,23 +190,29 @@ impl GroupMemberTask {
     }
 
     /// Fails all that the program waits for or will ask. Returns until when to try to leave, if it has asked for that.
-    fn end(&mut self, why: &Error) -> Option<Instant> {
-        let until = self.member.tell(|state| {
-            state.end.get_or_insert_with(|| why.clone());
-            state.leaves_until
-        });
-        self.lose_holdings(why);
+    async fn end(&mut self, why: &Error) -> Option<Instant> {
+        let until = self
+            .member
+            .tell(|state| {
+                state.end.get_or_insert_with(|| why.clone());
+                state.leaves_until
+            })
+            .await;
+        self.lose_holdings(why).await;
         until
     }
 
-    fn lose_holdings(&mut self, why: &Error) {
-        let waiting = self.member.tell(|state| {
-            state.holdings.lose_all();
-            state.commits.take()
-        });
-        self.end_commits(Err(why.clone()));
+    async fn lose_holdings(&mut self, why: &Error) {
+        let waiting = self
+            .member
+            .tell(|state| {
+                state.holdings.lose_all();
+                state.commits.take()
+            })
+            .await;
+        self.end_commits(Err(why.clone())).await;
         self.committing = waiting.map(|commits| (commits, false));
-        self.end_commits(Err(why.clone()));
+        self.end_commits(Err(why.clone())).await;
     }
 
     /// Tries at least once. A stop has its own limit of time.
@@ -231,8 +237,10 @@ impl GroupMemberTask {
 
     /// Sends a request, and gives it up in time for the deadline of any commit.
     async fn call<C: CoordinatorCall>(&mut self, request: C) -> Result<C::Response, CoordinatorFailure> {
-        let committing = self.committing.as_ref().map(|(commits, _)| commits.until);
-        let deadline = committing.or_else(|| Some(self.member.lock().commits.as_ref()?.until));
+        let deadline = match &self.committing {
+            Some((commits, _)) => Some(commits.until),
+            None => self.member.lock_async().await.commits.as_ref().map(|commits| commits.until),
+        };
         let until = self.env.now() + self.timeout + ANSWER_GRACE;
         self.coordinator.try_once(request, deadline.map_or(until, |deadline| deadline.min(until))).await
     }
@@ -255,7 +263,7 @@ impl GroupMemberTask {
             }
             Err(failure) => self.coordinator.give_up(failure),
         };
-        self.member.tell(|state| state.failure = Some(refusal));
+        self.member.tell(|state| state.failure = Some(refusal)).await;
         self.due = self.env.now() + REFUSAL_PAUSE;
     }
 
@@ -265,7 +273,8 @@ impl GroupMemberTask {
         let why = "another member has these partitions, and goes on after the last commit";
         self.lose_holdings(
             &self.coordinator.error(ErrorKind::NotAvailable, why).because(Reason::PartitionLost),
-        );
+        )
+        .await;
         self.membership = AssignmentReconciler::default();
         // Otherwise the old member's session expires.
         let _ = self.leave(self.env.now() + self.timeout).await;
@@ -278,16 +287,18 @@ impl GroupMemberTask {
         let behind_since = self.behind_since.take();
         match self.membership.next() {
             Some(AssignmentStep::Revoke(partitions)) => {
-                self.member.tell(|state| state.holdings.revoke(&partitions))
+                self.member.tell(|state| state.holdings.revoke(&partitions)).await;
             }
             Some(AssignmentStep::Assign(partitions)) => {
                 let offsets = self.starting_offsets(&partitions, behind_since).await;
                 let offsets = offsets.inspect_err(|_| self.membership.defer_assignment(&partitions))?;
-                self.member.tell(|state| {
-                    offsets
-                        .into_iter()
-                        .for_each(|(partition, offset)| state.holdings.assign(partition, offset));
-                });
+                self.member
+                    .tell(|state| {
+                        offsets
+                            .into_iter()
+                            .for_each(|(partition, offset)| state.holdings.assign(partition, offset));
+                    })
+                    .await;
                 // The coordinator revokes no partition before it has heard that the member owns it.
                 self.due = self.env.now();
             }
@@ -298,16 +309,20 @@ impl GroupMemberTask {
 
     /// Asks what transactions have committed whose outcome is unknown.
     async fn resolve_doubts(&mut self) {
-        let partitions = self.member.lock().holdings.doubtful();
+        let partitions = self.member.lock_async().await.holdings.doubtful();
         if partitions.is_empty() {
             return;
         }
         match self.committed(&partitions).await {
-            Ok(offsets) => self.member.tell(|state| {
-                offsets
-                    .into_iter()
-                    .for_each(|(partition, offset)| state.holdings.on_stable(partition, offset));
-            }),
+            Ok(offsets) => {
+                self.member
+                    .tell(|state| {
+                        offsets
+                            .into_iter()
+                            .for_each(|(partition, offset)| state.holdings.on_stable(partition, offset));
+                    })
+                    .await
+            }
             // A heartbeat is refused too, and tells the program.
             Err(CoordinatorFailure::Lasting(_)) => {}
             Err(_) => self.due = self.due.min(self.env.now() + FETCH_RETRY),
@@ -348,7 +363,7 @@ impl GroupMemberTask {
             all.into_iter().filter(is_own).flat_map(|of| of.partitions).map(i32::cast_unsigned).collect_tree()
         });
         self.membership.on_answer(answer.member_epoch, target);
-        let mut state = self.member.lock();
+        let mut state = self.member.lock_async().await;
         (state.id, state.epoch) = (self.id.clone(), answer.member_epoch);
         Ok(())
     }
@@ -391,16 +406,20 @@ impl GroupMemberTask {
     /// Tries the oldest commits once.
     async fn commit(&mut self) {
         if self.committing.is_none() {
-            self.committing = self.member.lock().commits.take().map(|commits| (commits, false));
+            self.committing = self.member.lock_async().await.commits.take().map(|commits| (commits, false));
         }
         let Some((MergedCommits { offsets, until, .. }, _)) = &self.committing else { return };
-        let partition = |(partition, offset): (&u32, &u64)| OffsetCommitRequestPartition {
-            partition_index: partition.cast_signed(),
-            committed_offset: i64::try_from(*offset).unwrap_or(i64::MAX),
-            committed_leader_epoch: self.member.epoch_before(*partition, *offset),
-            ..OffsetCommitRequestPartition::default()
+        let partitions = {
+            let state = self.member.lock_async().await;
+            let partition = |(partition, offset): (&u32, &u64)| OffsetCommitRequestPartition {
+                partition_index: partition.cast_signed(),
+                committed_offset: i64::try_from(*offset).unwrap_or(i64::MAX),
+                committed_leader_epoch: state.holdings.epoch_before(*partition, *offset),
+                ..OffsetCommitRequestPartition::default()
+            };
+            offsets.iter().map(partition).collect()
         };
-        let (name, partitions) = (self.member.topic.to_string(), offsets.iter().map(partition).collect());
+        let name = self.member.topic.to_string();
         let request = OffsetCommitRequest {
             group_id: self.member.group.to_string(),
             generation_id_or_member_epoch: self.membership.epoch,
@@ -410,8 +429,8 @@ impl GroupMemberTask {
         };
         let until = *until;
         let failure = match self.call(request).await {
-            Ok(_) => return self.end_commits(Ok(())),
-            Err(CoordinatorFailure::Lasting(error)) => return self.end_commits(Err(error)),
+            Ok(_) => return self.end_commits(Ok(())).await,
+            Err(CoordinatorFailure::Lasting(error)) => return self.end_commits(Err(error)).await,
             Err(CoordinatorFailure::Fenced) => return self.rejoin().await,
             Err(CoordinatorFailure::StaleEpoch) => {
                 self.due = self.env.now();
@@ -423,26 +442,34 @@ impl GroupMemberTask {
             }
         };
         if self.env.now() >= until {
-            self.end_commits(Err(self.coordinator.error(ErrorKind::TimedOut, &failure)));
+            self.end_commits(Err(self.coordinator.error(ErrorKind::TimedOut, &failure))).await;
         }
     }
 
-    fn end_commits(&mut self, outcome: Result<()>) {
+    async fn end_commits(&mut self, outcome: Result<()>) {
         let Some((commits, is_doubtful)) = self.committing.take() else { return };
         let is_unknown = |error: &Error| is_doubtful || error.kind() == ErrorKind::Stopped;
         let outcome = outcome.map_err(|error| if is_unknown(&error) { error.unknown() } else { error });
         if let (Err(error), true) = (&outcome, self.env.stop.has_begun()) {
-            self.member.lock().failed_in_stop.get_or_insert_with(|| error.clone());
+            self.member.lock_async().await.failed_in_stop.get_or_insert_with(|| error.clone());
         }
         commits.done.send_replace(Some(outcome));
-        self.member.lock().open_commits -= 1;
+        self.member.lock_async().await.open_commits -= 1;
     }
 }
 
 /// The task may also be dropped with its thread.
 impl Drop for GroupMemberTask {
     fn drop(&mut self) {
-        self.end(&Error::stopped());
+        let waiting = self.member.tell_now(|state| {
+            state.end.get_or_insert_with(Error::stopped);
+            state.holdings.lose_all();
+            if std::mem::take(&mut state.open_commits) > 0 && self.env.stop.has_begun() {
+                state.failed_in_stop.get_or_insert_with(|| Error::stopped().unknown());
+            }
+            state.commits.take()
+        });
+        drop((self.committing.take(), waiting));
         self.member.left.set(Err(Error::stopped()));
     }
 }

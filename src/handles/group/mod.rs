@@ -450,3 +450,34 @@ impl Future for NextEvent<'_> {
         self.0.poll(cx)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use highwater::config::Profile;
+    use highwater::{Config, Engine, Topic};
+
+    use super::*;
+    use crate::{Record, Remote};
+
+    #[test]
+    fn other_handles_go_on_while_a_thread_stands_still_with_a_members_lock() {
+        let folder = std::env::temp_dir().join(format!("highwater-member-lock-{}", std::process::id()));
+        let engine = Engine::start(Config { profile: Some(Profile::Dev), ..Config::new(&folder) }).unwrap();
+        engine.create_topic(Topic::new("t").partitions(1)).wait().unwrap();
+        let remote = Remote::connect(&engine.addresses().clients.unwrap().to_string()).unwrap();
+        let (producer, mut group) =
+            (remote.producer("t").open().unwrap(), remote.group("g", "t").join().unwrap());
+        assert!(matches!(group.next().wait(), Ok(GroupEvent::Assigned(_))));
+
+        let held = group.member.lock();
+        for _ in 0..3 {
+            group.member.work.notify_one();
+            let published = producer.publish(Record::new("x")).wait_for(Duration::from_secs(60));
+            published.expect("the thread of the connections goes on").unwrap();
+        }
+        drop(held);
+        group.commit_offset(0, 3).wait().unwrap();
+        drop((group, engine));
+        std::fs::remove_dir_all(folder).unwrap();
+    }
+}

@@ -23,6 +23,8 @@ use crate::stop::{AcceptedWork, SharedOutcome, Undone};
 /// How long a commit is repeated, and a request to leave.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause of a task that has found the member's state locked.
+const LOCK_RETRY: Duration = Duration::from_micros(100);
 
 /// Commits that go in one request, and have one outcome. Dropping them tells of the engine's stop.
 pub(super) struct MergedCommits {
@@ -120,8 +122,25 @@ impl Member {
         Some(StateAccess { member: self, held: Some(lock_soon(&self.state)?) })
     }
 
+    /// Locks for a task. A program's thread may lose its core with the lock, and other tasks must go on meanwhile.
+    pub(super) async fn lock_async(&self) -> MutexGuard<'_, MemberState> {
+        loop {
+            if let Some(state) = lock_soon(&self.state) {
+                return state;
+            }
+            self.env.sleep(LOCK_RETRY).await;
+        }
+    }
+
     /// Makes a change that may give the program an event.
-    pub(super) fn tell<T>(&self, change: impl FnOnce(&mut MemberState) -> T) -> T {
+    pub(super) async fn tell<T>(&self, change: impl FnOnce(&mut MemberState) -> T) -> T {
+        let outcome = change(&mut *self.lock_async().await);
+        self.program.wake();
+        outcome
+    }
+
+    /// Like [`Self::tell`], for a destructor.
+    pub(super) fn tell_now<T>(&self, change: impl FnOnce(&mut MemberState) -> T) -> T {
         let outcome = change(&mut self.lock());
         self.program.wake();
         outcome
@@ -322,7 +341,7 @@ impl Drop for TransactionInput {
         if self.claimed.is_empty() {
             return;
         }
-        self.member.tell(|state| {
+        self.member.tell_now(|state| {
             for partition in &self.claimed {
                 state.holdings.settle(*partition, &self.partitions[partition], self.ending);
             }
