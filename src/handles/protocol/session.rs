@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::inbound::InboundBuffer;
 use super::outbound::OutboundBuffer;
-use super::session_handle::HandleReceiver;
+use super::session_handle::{HandleReceiver, disconnected};
 use super::wakes::SessionWaker;
 use super::{ProtocolCoreState, SessionHandle, TIME_MAX};
 use crate::handle::{Error, ErrorKind, Result};
@@ -137,10 +137,6 @@ impl PacedOutput for SessionState {
     fn poll_pace(&self, cx: &Context<'_>) -> Poll<()> {
         self.outbound.borrow_mut().poll_pace(cx)
     }
-}
-
-pub(super) fn disconnected() -> Error {
-    Error::new(ErrorKind::Disconnected, "the client has gone")
 }
 
 impl fmt::Debug for Session {

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::Waker;
 
 use bytes::Bytes;
+use highwater_base::fork::Owner;
 use highwater_shards::reactor::passing::SpillQueue;
 use tokio::sync::{Notify, oneshot};
 
 use super::outbound::OutboundBuffer;
-use super::session::disconnected;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 
 /// What a frame costs on its way between threads, beside its bytes.
@@ -42,6 +42,7 @@ struct HandleShared {
     wants_disconnect: AtomicBool,
     is_closed: AtomicBool,
     on_close: Notify,
+    owner: Owner,
 }
 
 #[derive(Debug)]
@@ -57,6 +58,10 @@ struct WaitingFrame {
     is_settled: Arc<AtomicBool>,
     /// It is dropped if the connection closes first.
     admission: oneshot::Sender<()>,
+}
+
+pub(super) fn disconnected() -> Error {
+    Error::new(ErrorKind::Disconnected, "the client has gone")
 }
 
 impl HandleShared {
@@ -75,6 +80,9 @@ impl HandleShared {
     }
 
     fn check_open(&self) -> Result<()> {
+        if self.owner.is_parent() {
+            return Err(Error::stopped());
+        }
         if self.is_closed.load(Ordering::SeqCst) { Err(disconnected()) } else { Ok(()) }
     }
 
@@ -95,7 +103,7 @@ struct PlaceInLine {
 
 impl Drop for PlaceInLine {
     fn drop(&mut self) {
-        if !self.is_settled.swap(true, Ordering::SeqCst) {
+        if !self.is_settled.swap(true, Ordering::SeqCst) && !self.shared.owner.is_parent() {
             self.shared.waiting.fetch_sub(1, Ordering::SeqCst);
             self.shared.has_cancelled.store(true, Ordering::SeqCst);
             self.shared.session.wake_by_ref();
@@ -119,8 +127,8 @@ impl SessionHandle {
     /// Sends a frame as soon as there is room. Fails as `Disconnected` if the client is gone. Dropping the result
     /// cancels the frame only while that still waits for room.
     pub fn send(&self, frame: Bytes) -> Pending<()> {
-        if self.is_closed() {
-            return Pending::ready(Err(disconnected()));
+        if let Err(closed) = self.0.check_open() {
+            return Pending::ready(Err(closed));
         }
         if self.0.may_accept(&frame) {
             return Pending::ready(self.0.offer(Offer::Accepted(frame)));
@@ -139,14 +147,16 @@ impl SessionHandle {
 
     /// See [`Session::disconnect`](super::Session::disconnect).
     pub fn disconnect(&self) {
-        self.0.wants_disconnect.store(true, Ordering::SeqCst);
-        self.0.session.wake_by_ref();
+        if !self.0.owner.is_parent() {
+            self.0.wants_disconnect.store(true, Ordering::SeqCst);
+            self.0.session.wake_by_ref();
+        }
     }
 
     /// Whether the client is gone. A client that has only hung up may still be reading; see
     /// [`ProtocolLimits::linger`](super::ProtocolLimits::linger).
     pub fn is_closed(&self) -> bool {
-        self.0.is_closed.load(Ordering::SeqCst)
+        self.0.is_closed.load(Ordering::SeqCst) || self.0.owner.is_parent()
     }
 
     /// Resolves once [`Self::is_closed`].
@@ -184,6 +194,7 @@ impl HandleReceiver {
             wants_disconnect: false.into(),
             is_closed: false.into(),
             on_close: Notify::new(),
+            owner: Owner::default(),
         };
         Self { handle: SessionHandle(Arc::new(shared)), line: RefCell::default() }
     }

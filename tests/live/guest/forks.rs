@@ -1,8 +1,13 @@
 //! A forked child has its parent's handles, and none of the threads behind them.
 
 use std::fmt::Debug;
+use std::io::Read as _;
+use std::net::TcpStream;
+use std::sync::mpsc::{Sender, channel};
 
-use highwater::{ErrorKind, Record, Result, Start, Topic};
+use futures_util::FutureExt as _;
+use highwater::api::SessionHandle;
+use highwater::{Engine, ErrorKind, Protocol, Record, Result, Session, Start, Topic};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use super::{assert_worked, calls, in_own_process, work};
@@ -74,6 +79,38 @@ fn a_child_gets_errors_from_what_it_has_inherited_and_harms_nothing() {
         done(lingering.flush()).unwrap();
         assert_eq!(rig::read(&mut consumer, 6), ["a", "b", "c", "d", "e", "f"]);
         rig::records(&mut group);
+    });
+}
+
+struct HandsOut(Sender<SessionHandle>);
+
+impl Protocol for HandsOut {
+    async fn serve(&self, session: Session) -> Result<()> {
+        self.0.send(session.handle()).unwrap();
+        session.next_frame().await;
+        Ok(())
+    }
+}
+
+#[test]
+fn a_child_finds_its_parents_sessions_closed() {
+    in_own_process(|home| {
+        let (sender, handles) = channel();
+        let serving =
+            rig::config(home).protocol(([127, 0, 0, 1], 0).into(), move || HandsOut(sender.clone()));
+        let engine = Engine::start(serving).unwrap();
+        let mut client = TcpStream::connect(engine.addresses().protocols[0]).unwrap();
+        let handle = handles.recv().unwrap();
+        assert_succeeds(calls::fork(|| {
+            assert_refused(Some(handle.try_send("child".into())));
+            assert_refused(handle.send("child".into()).wait_for(PATIENCE));
+            assert!(handle.is_closed() && handle.closed().now_or_never().is_some());
+            handle.disconnect();
+        }));
+        handle.try_send("parent".into()).unwrap();
+        let mut frame = [0; 10];
+        client.read_exact(&mut frame).unwrap();
+        assert_eq!(&frame[4..], b"parent");
     });
 }
 
