@@ -26,6 +26,9 @@ pub enum StoreError {
         /// The database file that is locked.
         file: PathBuf,
     },
+    /// The thread that writes the store cannot be started.
+    #[error("{0}")]
+    Thread(String),
     /// An I/O or database operation failed for a reason that no other variant covers.
     #[error("{}: {reason}. Check the disk and the permissions of the folder", file.display())]
     Io {

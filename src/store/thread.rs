@@ -162,12 +162,12 @@ impl UnstartedStore {
         let writer = StoreWriter {
             db: self.db,
             opener: self.opener,
-            file: file.clone(),
+            file,
             events: Box::new(events),
             was_refused: Arc::clone(&was_refused),
         };
         let thread = highwater_shards::threads::spawn("hw-store", move || writer.run(&inbox));
-        let thread = thread.map_err(|error| io_error(&file, &error))?;
+        let thread = thread.map_err(|error| StoreError::Thread(error.to_string()))?;
         let store = Store { work: Some(work), thread: Some(thread), was_refused };
         Ok(OpenedStore { identity, placements, arrivals, store })
     }

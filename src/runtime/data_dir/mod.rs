@@ -38,7 +38,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[non_exhaustive]
 pub enum DataDirError {
     /// The wait for the directory's lock timed out, because another process still holds the lock.
-    #[error("the data directory {} is in use by process {pid}: stop it, or choose another `storage.data_dir`", path.display())]
+    #[error(
+        "the data directory {} is in use by process {pid}: stop it and any child that it has forked, or choose another \
+         `storage.data_dir`", path.display()
+    )]
     InUse {
         /// The data directory.
         path: PathBuf,
