@@ -138,9 +138,7 @@ fn a_password_file_loses_its_byte_order_mark_and_a_stray_space_is_named() {
     let saved: Vec<u8> = "\u{feff}admin:first \r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     fs::write(home.root.join("first-user"), saved).unwrap();
     let node = home.start();
-    wait_for("the warning", || {
-        node.log_text().find("the password in first-user begins or ends with white space")
-    });
+    wait_for("the warning", || node.log_text().find("/first-user begins or ends with white space"));
     let file = home.root.join("new");
     fs::write(&file, "\u{feff}second\r\n").unwrap();
     let (create, at) = (format!("user create ann --new-password-file {}", file.display()), home.client);

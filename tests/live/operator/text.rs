@@ -56,7 +56,7 @@ fn a_secret_with_stray_characters_stays_the_same_secret_and_is_named() {
     ));
     let nodes = [installation.start(1), installation.start(2)];
     installation.run("hw cluster wait; hw topic create a -r 2");
-    let warning = "the secret in secret1 begins with a byte-order mark";
+    let warning = "/secret1 begins with a byte-order mark";
     wait_for(warning, || nodes[0].log_text().find(warning));
     let check =
         "echo 'the first secret of the day ' > secret1; ./highwater config check node1.yaml --any-host";

@@ -140,7 +140,13 @@ fn a_renewal_is_noticed_by_content_and_a_bad_one_changes_nothing() {
 
     let second = Ca::new("second");
     replace(&home.root.join("cert.pem"), second.sign(HOST, DAY).cert.pem());
-    logs(&node, "key.pem does not hold the key of the first certificate in cert.pem");
+    logs(
+        &node,
+        &format!(
+            "key.pem does not hold the key of the first certificate in {}/cert.pem",
+            home.root.display()
+        ),
+    );
     second.sign(HOST, -DAY).write(&home.root);
     logs(&node, "holds a certificate that has expired");
     assert_eq!(certificate_metric(&node, "stale"), 1);
