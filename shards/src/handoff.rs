@@ -11,7 +11,7 @@
 //! 6. Both shards write a checkpoint. The partition does not move again before that.
 
 use std::any::Any;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,6 +68,8 @@ pub struct ShardPlacements {
     pub placed: BTreeMap<PartitionId, ShardId>,
     pub arrivals: BTreeMap<PartitionId, HandoffNote>,
     pub(crate) disputed: BTreeMap<PartitionId, DisputedLog>,
+    /// The partitions that have other replicas, according to the node's metadata.
+    pub(crate) replicated: BTreeSet<PartitionId>,
 }
 
 /// A log on whose owner the node's files disagree. No checkpoint and no note is believed of it.
@@ -87,7 +89,7 @@ impl ShardPlacements {
     ) -> Self {
         arrivals
             .retain(|partition, arrival| placed.get(partition).is_none_or(|&shard| shard == arrival.shard));
-        Self { placed, arrivals, disputed: BTreeMap::new() }
+        Self { placed, arrivals, ..Self::default() }
     }
 
     pub(crate) fn of(&self, partition: PartitionId) -> Option<ShardId> {

@@ -127,11 +127,12 @@ struct LogClaims<'a, F> {
 /// Returns the homes with which the node's `shards` must recover. `replicas` gives the number of a partition's replicas,
 /// or 0 if the node has none of them.
 pub fn check_homes(
-    homes: ShardPlacements,
+    mut homes: ShardPlacements,
     shards: u16,
     files: &mut impl NodeFiles,
     replicas: impl Fn(PartitionId) -> usize,
 ) -> ShardPlacements {
+    homes.replicated = homes.placed.keys().copied().filter(|&partition| replicas(partition) > 1).collect();
     if shards == 1 && homes.arrivals.is_empty() && homes.placed.values().all(|shard| shard.0 == 0) {
         return homes;
     }
@@ -149,8 +150,8 @@ pub fn check_homes(
         }
     }
     doubted.into_iter().for_each(|partition| claims.decide(partition, replicas(partition)));
-    let ShardPlacements { placed, arrivals, disputed } = claims.homes;
-    ShardPlacements { disputed, ..ShardPlacements::new(placed, arrivals) }
+    let ShardPlacements { placed, arrivals, disputed, replicated } = claims.homes;
+    ShardPlacements { disputed, replicated, ..ShardPlacements::new(placed, arrivals) }
 }
 
 impl<F: NodeFiles> LogClaims<'_, F> {

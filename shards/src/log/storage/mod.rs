@@ -171,6 +171,8 @@ pub struct Storage {
     /// The report of a recovery that found no journal file, until there is one. A shard that was given partitions and
     /// has no journal has therefore lost it.
     unreported: Option<Box<StorageReport>>,
+    /// A new shard takes no records before it has a checkpoint. So no crash makes it rebuild a log (rule R63).
+    owes_first_checkpoint: bool,
 }
 
 impl Storage {
@@ -199,6 +201,7 @@ impl Storage {
             budget: None,
             recovery: Some(Box::new(StorageRecovery::new(config.journal.shard, Arc::default()))),
             unreported: None,
+            owes_first_checkpoint: false,
             core: StorageCore::new(config),
         }
     }

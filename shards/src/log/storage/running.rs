@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use super::adoption::MoveMethod;
 use super::applier::Applier;
 use super::core::{StorageCore, StorageShutdown};
+use super::damage::LostLogs;
 use super::disk_queue::StorageOp;
 use super::log::PendingNote;
 use super::recovery::{RecoveryOutcome, StorageRecovery};
@@ -270,6 +271,10 @@ impl Storage {
         let has_tried =
             |_: &mut _| journal.is_some_and(|journal| journal.stats().files > 0 || journal.cannot_grow());
         self.core.events.extend(self.unreported.take_if(has_tried).map(StorageEvent::Recovered));
+        if self.owes_first_checkpoint && journal.is_some_and(|journal| journal.stats().files > 0) {
+            self.owes_first_checkpoint = false;
+            self.agenda.checkpoint.need();
+        }
         if self.core.is_running()
             && self.agenda.moves.has_parked()
             && (has_pause_ended || !self.core.holds_moves())
@@ -643,6 +648,10 @@ impl Storage {
         self.end_disputes(&placements);
         self.agenda.evacuator.on_recovered(&self.core);
         (report.logs, report.segments) = (self.core.logs.live_count() as u64, self.core.counts.segments);
+        let LostLogs { with_journal, with_checkpoint } = self.damages.lost_logs;
+        let is_new =
+            report.start == RecoverySource::New && report.logs == 0 && !with_journal && !with_checkpoint;
+        self.owes_first_checkpoint = is_new && self.core.is_repair_enabled;
         if self.core.salvages()
             && report.journal.files == 0
             && matches!(report.start, RecoverySource::New | RecoverySource::Rebuilt)

@@ -104,6 +104,37 @@ fn a_checkpoint_of_an_earlier_stay_is_not_taken_for_the_log_that_has_come_back()
     assert_eq!(home.shard.snapshot().repair.replicas, []);
 }
 
+/// The lost entries may have replaced the first record, and no mark in the journal says that there are other replicas.
+#[test]
+fn a_replicated_log_without_marks_gives_up_what_precedes_lost_entries() {
+    let mut rig = start(0, Files::new(), ShardPlacements::default());
+    for (epoch, text) in (0..).zip(["first", "lost", "last"]) {
+        rig.assign(0, Some(NODE), epoch, PartitionConfig::default());
+        rig.append(0, Acks::All, batch(text));
+        rest(&mut rig);
+    }
+    rig.files.retain(|file, _| !matches!(file, FileName::Segment(_) | FileName::Index(_)));
+    for bytes in rig.files.values_mut() {
+        find(bytes, "lost").into_iter().for_each(|at| bytes[at] ^= 1);
+    }
+    for (replicated, kept) in [(None, 1), (Some(partition(0)), 0)] {
+        let homes = ShardPlacements { replicated: replicated.into_iter().collect(), ..Default::default() };
+        let replicas = start(0, rig.files.clone(), homes).shard.replicas;
+        assert_eq!(replicas.holes(replicas.slot(partition(0)).unwrap()), [Offset(kept)..Offset(2)]);
+    }
+}
+
+/// Recovery without a checkpoint could not tell these segments from those of a stay on another shard.
+#[test]
+fn a_crash_of_a_new_shard_rebuilds_no_log() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    other.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut other, 0);
+    let (note, _) = send_off(&mut other, &mut home);
+    let replicas = start(0, home.files, homes_with(note)).shard.replicas;
+    assert!(!replicas.partitions[replicas.slot(partition(0)).unwrap()].trust.is_rebuilt());
+}
+
 /// Starts shard 0 without its checkpoint. Returns whether its log is rebuilt.
 fn is_rebuilt_from(mut files: Files, homes: ShardPlacements) -> bool {
     files.remove(&FileName::Checkpoint);

@@ -44,6 +44,10 @@ impl Homes {
         self.placements.of(partition).is_some_and(|shard| shard != self.shard)
     }
 
+    pub fn is_replicated(&self, partition: PartitionId) -> bool {
+        self.placements.replicated.contains(&partition)
+    }
+
     /// Whether this shard has won a disputed log.
     pub fn has_won_dispute(&self, partition: PartitionId) -> bool {
         self.placements.disputed.contains_key(&partition) && !self.is_elsewhere(partition)

@@ -27,7 +27,7 @@ pub(super) struct LogReplayState {
     /// The leader epoch of the last batch, if it is known.
     epoch: Option<LeaderEpoch>,
     /// Whether the journal has marks of the log, which only a replicated log writes.
-    is_replicated: bool,
+    has_marks: bool,
     /// Whether entries of the log may have been lost since its last batch.
     may_have_lost_entries: bool,
     /// Whether the journal lacks a part of the log's life, as it does if the log has been on another shard meanwhile.
@@ -58,7 +58,7 @@ impl StorageRecovery {
     pub fn replay_mark(&mut self, core: &mut StorageCore, partition: PartitionId, mark: Mark, lsn: Lsn) {
         let Some(slot) = core.logs.slot(partition) else { return };
         let log = self.replayed(slot);
-        log.is_replicated = true;
+        log.has_marks = true;
         // Without a checkpoint, only a batch in the journal shows that the segments have not lost their end. A shorter
         // log that claims the epoch would outrank whole ones.
         let is_end_known = log.has_replayed_batch
@@ -121,7 +121,9 @@ impl StorageRecovery {
         let before = *known;
         (known.epoch, known.may_have_lost_entries) = (epoch, false);
         let log = applier.core.logs.get(slot).expect("the caller found it");
-        let is_doubtful = before.may_have_lost_entries && before.is_replicated && before.epoch != epoch;
+        // The marks may be among the lost entries, and the metadata may be older than a replica that was added.
+        let is_replicated = before.has_marks || self.homes.is_replicated(log.partition);
+        let is_doubtful = before.may_have_lost_entries && is_replicated && before.epoch != epoch;
         if base < log.end || is_doubtful {
             rewind(applier, slot, before.committed.max(log.start).min(base), lsn, lsn <= before.noted);
             marks::reach(RareBranch::SalvageRewinds);
