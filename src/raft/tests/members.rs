@@ -255,6 +255,9 @@ fn a_log_without_the_snapshot_it_relies_on_is_refused() {
         for _ in 0..400 {
             world.count(A).await;
         }
+        world.until("a purge", |world| world.raft(A).status().purged.is_some()).await;
+        // The log writes in order, so the purge is on the disk with this entry.
+        world.count(A).await;
         world.kill(A).await;
         let state = &world.nodes[&A];
         std::fs::remove_file(state.folder.join("snapshot")).unwrap();
