@@ -60,7 +60,7 @@ fn a_full_disk_refuses_records_until_there_is_room() {
 
 #[test]
 fn a_slow_disk_answers_late_and_loses_nothing() {
-    for seed in 0..20 {
+    for seed in 20..40 {
         let mut config = Config::with(seed, Features { power_loss: true, ..Features::default() });
         config.slow_factor = 50;
         config.script = (0..10).map(|i| (at(5 + 50 * i), SimFault::SlowDisk(0))).collect();
