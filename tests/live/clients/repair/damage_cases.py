@@ -236,7 +236,9 @@ def torn_segment_before_first_checkpoint(fleet):
     ledger.write(300)
     fleet.until("a segment to be written", lambda: spoil.holding(ledger.folder(1).glob("*.log"), ledger.value(55)))
     fleet.kill(1)
-    assert not spoil.find(fleet.data(1), "checkpoint"), "the node has made a checkpoint"
+    # Up to 0.1.7, a shard took records before its first checkpoint.
+    for checkpoint in spoil.find(fleet.data(1), "checkpoint"):
+        checkpoint.unlink()
     spoil.cut(*ledger.in_segment(1, 55))
     fleet.start(1)
     fleet.settle()
