@@ -255,7 +255,8 @@ impl ShardReplication {
     /// Handles the frames from a leader until none is left or the log can accept no more records.
     fn on_leader_frames(&mut self, replicas: &mut Replicas, conn: ConnId) -> Result<(), StreamError> {
         if let Some(records) = self.inbound.take_stalled(conn)
-            && let Err(rest) = self.following.append(&mut self.core, replicas, conn, records)
+            && let Err(rest) =
+                self.following.append(&mut self.core, &mut self.repairs, replicas, conn, records)
         {
             self.inbound.stall(&mut self.core, conn, rest);
             return Ok(());
@@ -348,7 +349,7 @@ impl ShardReplication {
             FromLeader::Records { handle, leader_epoch, ends, batches } => {
                 self.inbound.on_records(conn, batches.len());
                 let records = ReplicatedRecords { handle, epoch: leader_epoch, ends, batches };
-                return Ok(following.append(core, replicas, conn, records).err());
+                return Ok(following.append(core, repairs, replicas, conn, records).err());
             }
         }
         Ok(None)

@@ -1,7 +1,7 @@
 //! Handles the messages from leaders: appends their records, applies their high watermarks,
 //! and truncates logs that diverge. Also sends acknowledgements to the leaders.
 
-use super::super::append::append_batch;
+use super::super::append::{BatchRejection, append_batch};
 use super::super::core::ReplicationCore;
 use super::super::log_lines::LogLineKind;
 use super::super::relinquish::{cut, reset_log};
@@ -12,13 +12,22 @@ use crate::ids::{ConnId, LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::mail::{Durability, ReadEnds};
 use crate::marks::{self, RareBranch};
-use crate::partition::follower::{Follower, Truncation};
+use crate::partition::Partition;
+use crate::partition::follower::{BatchMismatch, Follower, Truncation};
 use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::{FromFollower, Handle, Refusal};
+use crate::trust::Privilege;
 
 /// The minimum backoff exponent after the leader answers [`Refusal::Unavailable`]. That state tends to last, so even
 /// the first retry waits long.
 const UNAVAILABLE_TRIES: u32 = 8;
+
+/// Returns where the leader's batch begins, if a log that is not sound ends within it (rule R63i).
+fn overlap(partition: &Partition, rejection: BatchRejection) -> Option<Offset> {
+    let BatchRejection::Misfit(BatchMismatch::Offset { found, end }) = rejection else { return None };
+    let base = Offset(found.try_into().ok()?);
+    (!partition.trust.may(Privilege::Vouch) && (partition.log_start()..end).contains(&base)).then_some(base)
+}
 
 impl Following {
     /// Returns the partition that `handle` names on the stream `conn`, or `None` if that subscription has ended.
@@ -203,6 +212,7 @@ impl Following {
     pub fn append(
         &mut self,
         core: &mut ReplicationCore,
+        repairs: &mut Repairs,
         replicas: &mut Replicas,
         conn: ConnId,
         records: ReplicatedRecords,
@@ -224,7 +234,10 @@ impl Following {
                         "{name}: refusing records from the leader and fetching them again: {error}"
                     );
                     unsubscribe(core, conn, handle);
-                    self.resubscribe(core, slot, false);
+                    match overlap(&replicas.partitions[slot], error) {
+                        Some(end) => self.truncate(core, repairs, replicas, slot, Truncation::Cut { end }),
+                        None => self.resubscribe(core, slot, false),
+                    }
                     return Ok(());
                 }
             }
