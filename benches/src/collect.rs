@@ -17,6 +17,9 @@ use crate::load::worker::{ConsumeTarget, WorkerPlan};
 use crate::report::{ReportFiles, progress_line};
 use crate::results::{CpuUse, RunResults, SecondStats, TimelinePoint};
 
+/// How long consumers still read after a producer has failed, so that the run can tell what became of its records.
+const DRAIN_AFTER_FAILURE_NS: u64 = 5 * SECOND;
+
 /// Measures the CPU time that the server and this process use during the measured window.
 pub struct CpuProbe {
     server: Option<u32>,
@@ -165,6 +168,9 @@ pub fn collect(
         if probe.end.is_none() && now >= window.end_ns {
             probe.end = probe.sample(now);
         }
+        if failure.is_none() && plan.abort.load(Ordering::Relaxed) {
+            consume_target.inspect(|target| target.end_by(0));
+        }
         let next_edge = if probe.begin.is_none() { window.start_ns } else { window.end_ns };
         let wait = if next_edge > now { next_edge - now } else { SECOND };
         match notes.recv_timeout(Duration::from_nanos(wait.min(SECOND))) {
@@ -189,6 +195,9 @@ pub fn collect(
                 if let Err(reason) = result {
                     failure.get_or_insert(reason);
                     plan.abort.store(true, Ordering::Relaxed);
+                    if roles[worker] == LatencyKind::Arrivals {
+                        consume_target.inspect(|target| target.end_by(0));
+                    }
                 }
                 if roles[worker] == LatencyKind::Answers {
                     senders_left -= 1;
@@ -197,9 +206,12 @@ pub fn collect(
                         if probe.end.is_none() {
                             probe.end = probe.sample(plan.clock.now());
                         }
-                        if let Some(line) = consume_target {
-                            line.set(acked, plan.clock.now() + plan.drain_ns);
-                        }
+                        let drain_ns = match (&failure, plan.abort.load(Ordering::Relaxed)) {
+                            (Some(_), _) => plan.drain_ns.min(DRAIN_AFTER_FAILURE_NS),
+                            (None, true) => 0,
+                            (None, false) => plan.drain_ns,
+                        };
+                        consume_target.inspect(|target| target.end_by(plan.clock.now() + drain_ns));
                     }
                 }
             }
@@ -227,7 +239,6 @@ pub fn collect(
         arrivals: arrivals.map(|total| total.interval),
         points,
         acked,
-        received: consume_target.map(ConsumeTarget::received),
         troubles,
         cpu: probe.used(),
         failure,

@@ -16,7 +16,8 @@ pub fn run(args: &ConnectArgs) -> Result<()> {
                 (Duration::from_secs(number.into()) / rate.get()).saturating_sub(began.elapsed()),
             );
         }
-        let client = SetupClient::connect(&args.brokers, "highwater-bench", Duration::from_secs(30))?;
+        let client =
+            SetupClient::connect(&args.bootstrap.brokers, "highwater-bench", Duration::from_secs(30))?;
         held.extend(args.hold.map(|_| client));
     }
     println!("{:.0} connections/s", f64::from(args.connections) / began.elapsed().as_secs_f64());

@@ -67,6 +67,10 @@ pub struct BenchHost {
 }
 
 impl BenchHost {
+    pub fn line(&self) -> String {
+        format!("{} ({})", crate::units::counted(self.cores, "core"), self.cpu)
+    }
+
     pub fn here() -> BenchHost {
         let cpu = fs::read_to_string("/proc/cpuinfo").ok().and_then(|text| {
             let line = text.lines().find(|line| line.starts_with("model name"))?;

@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cli::FailoverArgs;
 use crate::floor::FloorRow;
-use crate::kafka::batch::{self, BatchTemplateSpec};
+use crate::kafka::batch;
 use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, SetupClient, topic_name};
 use crate::kafka::{error_name, produce};
 use crate::load::recorder::latency_histogram;
@@ -34,7 +34,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(20);
 pub fn measure(args: &FailoverArgs) -> Result<FloorRow> {
     let victim = BrokerId(args.node);
     let mut directory = LeaderDirectory {
-        brokers: args.brokers.clone(),
+        brokers: args.bootstrap.brokers.clone(),
         client_id: CLIENT_ID.into(),
         topic: args.topic.clone(),
     };
@@ -116,14 +116,7 @@ fn write_to_all(
     timeout: Duration,
 ) -> Result<Vec<Instant>> {
     let timestamp_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
-    let spec = BatchTemplateSpec {
-        records: 1,
-        value_bytes: RECORD_BYTES,
-        timestamp_ms,
-        producer_id: -1,
-        producer_epoch: -1,
-    };
-    let records = Bytes::from(batch::build(&spec).bytes);
+    let records = Bytes::from(batch::random(1, RECORD_BYTES, timestamp_ms));
     let mut acked = Vec::new();
     until(timeout, WRITE_PAUSE, || {
         let (answer, addresses) = directory.connect()?.metadata(&directory.topic, false)?;

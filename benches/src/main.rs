@@ -5,6 +5,9 @@
 //! # How much a cluster can take, at what latency, and what limits it.
 //! highwater-bench cluster -b n1.example
 //!
+//! # This host: a node beside its floors.  `cargo bench` runs this.
+//! highwater-bench host
+//!
 //! # Latency of one durable record at a time.  Closed loop: one connection, one request in flight.
 //! highwater-bench produce --brokers 127.0.0.1:9092 --topic bench --acks all --record-size 1KiB
 //!
@@ -16,10 +19,10 @@
 //!
 //! # Latency at a given rate.  Open loop: requests are due on a fixed schedule, whether or not answers come.  Latency
 //! # counts from a request's due time, so a stall of the broker shows in full.
-//! highwater-bench produce --rate 50k --connections 16 --in-flight 64 --duration 60s
+//! highwater-bench produce --rate 50k --connections 16 --duration 60s
 //!
 //! # End-to-end latency: from the producer's intended send time to the record's arrival at the consumer.
-//! highwater-bench e2e --rate 20k --partitions 4 --connections 4 --in-flight 32
+//! highwater-bench e2e --rate 20k --partitions 4 --connections 4
 //!
 //! # Consume all records of the topic.
 //! highwater-bench consume --topic bench
@@ -74,7 +77,8 @@
 //! - Errors are counted by code. A request with a retriable error is sent again, to the new leader if leadership moved,
 //!   and its latency includes the retries. With `acks=0` a request is done when the kernel has taken its bytes.
 //! - After a produce run, the growth of the log is compared with the number of acknowledged records.
-//! - The exit status is 0 after a clean run, 1 after a run with lost, refused or unanswered requests,
+//! - An end-to-end run checks the number and the checksum of every record.
+//! - The exit status is 0 after a clean run, 1 after a run with refused or unanswered requests or with faulty records,
 //!   and 2 if there is no result.
 
 #![forbid(unsafe_code)]
@@ -89,6 +93,7 @@ mod embedded;
 mod failover;
 mod floor;
 mod groups;
+mod host;
 mod kafka;
 mod load;
 mod metadata;
@@ -112,6 +117,7 @@ use clap::{CommandFactory as _, Parser as _};
 use highwater::cli::AccessArgs;
 
 use cli::{BenchCli, BenchCommand, CompareArgs, FloorCommand, FloorPeerCommand, OutputArgs};
+use cluster::ClusterSummary;
 use report::ReportFiles;
 use report::summary::{RunMode, RunSummary};
 
@@ -130,10 +136,13 @@ fn main() -> ExitCode {
 fn execute(BenchCli { command, access, tls_name }: BenchCli) -> Result<bool> {
     let (tls, has_login) = (access.tls_config()?, access.has_login());
     match &command {
-        BenchCommand::Floor(_) | BenchCommand::Embedded(_) | BenchCommand::Scale(_) => {
+        BenchCommand::Floor(_)
+        | BenchCommand::Embedded(_)
+        | BenchCommand::Scale(_)
+        | BenchCommand::Host(_) => {
             ensure!(
                 tls.is_none() && !has_login,
-                "`floor`, `embedded` and `scale` use neither TLS nor a login"
+                "`floor`, `host`, `embedded` and `scale` use neither TLS nor a login"
             );
         }
         BenchCommand::Metadata(args) => {
@@ -146,6 +155,7 @@ fn execute(BenchCli { command, access, tls_name }: BenchCli) -> Result<bool> {
     socket::secure(tls, tls_name, has_login.then(|| access.clone()))?;
     match command {
         BenchCommand::Cluster(args) => cluster::run(&args, &access),
+        BenchCommand::Host(args) => host::run(&args).map(|()| true),
         BenchCommand::Connect(args) => connect::run(&args).map(|()| true),
         BenchCommand::TlsCost(args) => {
             floor::print(&tls_cost::measure(&args)?, "record", args.json).map(|()| true)
@@ -224,10 +234,14 @@ fn read_summaries<T: serde::de::DeserializeOwned>(paths: &[std::path::PathBuf]) 
 }
 
 fn compare(args: &CompareArgs) -> Result<()> {
-    let page = match read_summaries(&args.summaries) {
-        Ok(reports) => cluster::page(&reports),
-        Err(_) => report::html::page(&Vec::from_iter(&read_summaries::<RunSummary>(&args.summaries)?)),
+    let (page, traits): (_, Vec<_>) = match read_summaries::<ClusterSummary>(&args.summaries) {
+        Ok(runs) => (cluster::page(&runs), runs.iter().map(ClusterSummary::traits).collect()),
+        Err(_) => {
+            let runs = read_summaries::<RunSummary>(&args.summaries)?;
+            (report::html::page(&Vec::from_iter(&runs)), runs.iter().map(RunSummary::traits).collect())
+        }
     };
+    report::unlike::differences(&traits).iter().for_each(|line| eprintln!("warning: {line}"));
     std::fs::write(&args.out, page).with_context(|| args.out.display().to_string())?;
     println!("wrote {}", args.out.display());
     Ok(())

@@ -1,6 +1,7 @@
 //! Reads from the cluster what a run really measures: the topic's settings, and its replicas while the load lasts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::kafka::client::{LeaderDirectory, SetupClient};
 use crate::kafka::describe::{self, SettingsOf};
+use crate::load::steering::RunSteering;
 use crate::units::counted;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,9 +84,19 @@ pub struct TopicWatch {
 
 impl TopicWatch {
     pub fn start(directory: &LeaderDirectory, asked: &TopicRequest) -> TopicWatch {
+        TopicWatch::start_for(None, directory, asked)
+    }
+
+    /// Also keeps a steered run informed of the leaders.
+    pub fn start_for(
+        steering: Option<Arc<RunSteering>>,
+        directory: &LeaderDirectory,
+        asked: &TopicRequest,
+    ) -> TopicWatch {
         let mut watcher = TopicWatcher {
+            steering,
             directory: directory.clone(),
-            client: directory.connect().ok(),
+            client: directory.connect().and_then(|client| client.with_timeout(LOOK_TIMEOUT)).ok(),
             leaders: BTreeMap::new(),
             facts: TopicFacts::default(),
         };
@@ -94,7 +106,10 @@ impl TopicWatch {
         let thread = std::thread::spawn(move || {
             loop {
                 let is_over = ended.recv_timeout(LOOK_INTERVAL) != Err(RecvTimeoutError::Timeout);
-                let _ = watcher.look();
+                if watcher.look().is_err() {
+                    // The broker that was asked may have fallen silent.
+                    watcher.directory.brokers.rotate_left(1);
+                }
                 if is_over {
                     return watcher.facts;
                 }
@@ -110,6 +125,7 @@ impl TopicWatch {
 }
 
 struct TopicWatcher {
+    steering: Option<Arc<RunSteering>>,
     directory: LeaderDirectory,
     client: Option<SetupClient>,
     leaders: BTreeMap<i32, i32>,
@@ -121,9 +137,14 @@ impl TopicWatcher {
         let (LeaderDirectory { brokers, client_id, topic }, facts) = (&self.directory, &mut self.facts);
         let mut client =
             self.client.take().map_or_else(|| SetupClient::connect(brokers, client_id, LOOK_TIMEOUT), Ok)?;
-        for partition in client.metadata(topic, false)?.0.topics.iter().flat_map(|topic| &topic.partitions) {
+        let (metadata, addresses) = client.metadata(topic, false)?;
+        for partition in metadata.topics.iter().flat_map(|topic| &topic.partitions) {
             let (replicas, in_sync, leader) =
                 (&partition.replica_nodes, &partition.isr_nodes, partition.leader_id.0);
+            if let Some((steering, address)) = self.steering.as_ref().zip(addresses.get(&partition.leader_id))
+            {
+                steering.set_leader(partition.partition_index, *address);
+            }
             let before = self.leaders.insert(partition.partition_index, leader);
             facts.include(&TopicFacts {
                 replicas: Some(replicas.len()),

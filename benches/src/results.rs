@@ -1,8 +1,62 @@
 //! What a run has measured: the collector fills these types in, and the reports read them.
 
 use hdrhistogram::Histogram;
+use serde::{Deserialize, Serialize};
 
 use crate::load::recorder::{IntervalStats, RunPhase, TroubleCounts};
+use crate::units::grouped;
+
+/// What went wrong with the records of an end-to-end run.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct RecordFaults {
+    /// Acknowledged, and not received.
+    #[serde(rename = "missing_records")]
+    pub lost: u64,
+    /// Received again.
+    #[serde(default, rename = "repeated_records")]
+    pub repeated: u64,
+    /// Received after a later record of the same producer.
+    #[serde(default, rename = "reordered_records")]
+    pub reordered: u64,
+    /// Received with a wrong checksum, their own or their batch's.
+    #[serde(default, rename = "damaged_records")]
+    pub damaged: u64,
+}
+
+impl RecordFaults {
+    pub fn combine(self, other: RecordFaults, of: fn(u64, u64) -> u64) -> RecordFaults {
+        RecordFaults {
+            lost: of(self.lost, other.lost),
+            repeated: of(self.repeated, other.repeated),
+            reordered: of(self.reordered, other.reordered),
+            damaged: of(self.damaged, other.damaged),
+        }
+    }
+
+    pub fn plus(self, other: RecordFaults) -> RecordFaults {
+        self.combine(other, u64::saturating_add)
+    }
+
+    pub fn total(&self) -> u64 {
+        self.lost + self.repeated + self.reordered + self.damaged
+    }
+
+    /// Returns the sentence that leads a report. `is_whole` is false if the run has stopped early.
+    pub fn verdict(&self, acknowledged: u64, is_whole: bool) -> String {
+        let [all, lost, repeated, reordered, damaged] =
+            [acknowledged, self.lost, self.repeated, self.reordered, self.damaged]
+                .map(|it| grouped(it as f64));
+        match (self.total(), is_whole) {
+            (0, true) => format!("all {all} acknowledged records arrived intact, once and in order"),
+            (0, false) => {
+                format!("no fault was seen in {all} acknowledged records, but some may not have been read")
+            }
+            _ => format!(
+                "{lost} LOST, {repeated} REPEATED, {reordered} REORDERED and {damaged} DAMAGED, of {all} acknowledged records"
+            ),
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 pub struct CpuUse {
@@ -55,9 +109,6 @@ pub struct RunResults {
     pub points: Vec<TimelinePoint>,
     /// Number of records that were acknowledged or, with acks=0, taken by the kernel, in all phases.
     pub acked: u64,
-    /// Number of this run's records that the consumers received, including those of the warm-up. `None` unless the run
-    /// measures end-to-end latency.
-    pub received: Option<u64>,
     /// Errors, retries and losses in all phases.
     pub troubles: TroubleCounts,
     pub cpu: Option<CpuUse>,

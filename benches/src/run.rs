@@ -4,25 +4,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
-use crate::cli::{AcksArg, BenchConsumeArgs, BenchProduceArgs, ConsumeFrom, RunArgs, TargetArgs};
+use crate::cli::{
+    AcksArg, BenchConsumeArgs, BenchProduceArgs, ConsumeFrom, ContentArgs, LatencyOrigin, RunArgs, TargetArgs,
+};
 use crate::collect::{CpuProbe, collect};
-use crate::kafka::batch::{BatchTemplateSpec, STAMP_BYTES};
-use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, LogEdge};
+use crate::kafka::audit::RunAudit;
+use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, LogEdge, SetupClient};
 use crate::kafka::fetch::{self, ConsumeRange, FetchSpec, FetchWire};
-use crate::kafka::produce::{self, ProducePayload, ProduceSpec, ProduceWire};
+use crate::kafka::produce::{self, ProduceSpec, ProduceWire, ProducerIdentity, RecordSource};
+use crate::kafka::stamp::STAMP_BYTES;
+use crate::kafka::values::{KeySpace, ValuePool};
 use crate::load::connection::LoadConnection;
 use crate::load::recorder::{IntervalRecorder, LatencyKind, MeasuredWindow, WorkerReport};
-use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
+use crate::load::schedule::{LingerRules, LoadPacing, OpenLoopSchedule};
 use crate::load::steering::{RunSteering, SteeredPartition};
 use crate::load::worker::{ConsumeTarget, LoadWorker, WorkerPlan};
 use crate::load::{LoadWire, RunClock};
 use crate::parallel::in_parallel;
 use crate::readback::{TopicFacts, TopicRequest, TopicWatch};
+use crate::report::summary::warnings::requests_per_second;
 use crate::report::summary::{LogGrowth, RunConfig, RunMode, RunSummary};
 use crate::report::{ReportFiles, note};
 use crate::results::RunResults;
@@ -37,8 +43,12 @@ const GROWTH_PATIENCE: Duration = Duration::from_secs(3);
 /// late.
 const SPIN_NS: u64 = 100_000;
 const HANDSHAKES_MAX: usize = 32;
-const CONNECTIONS_MAX: usize = 20_000;
+pub const CONNECTIONS_MAX: usize = 20_000;
 const IN_FLIGHT_MAX: usize = 1 << 20;
+/// A broker recognises a repeat only among the last so many batches of a producer.
+pub const IDEMPOTENT_IN_FLIGHT_MAX: usize = 5;
+const BATCH_BYTES_MAX: usize = 1 << 30;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The partitions that one connection serves, and their common leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,7 +101,7 @@ pub struct PreparedTopic {
 
 pub fn prepare(target: &TargetArgs) -> Result<PreparedTopic> {
     let directory = LeaderDirectory {
-        brokers: target.brokers.clone(),
+        brokers: target.bootstrap.brokers.clone(),
         client_id: target.client_id.clone(),
         topic: target.topic.clone(),
     };
@@ -116,13 +126,83 @@ pub fn prepare(target: &TargetArgs) -> Result<PreparedTopic> {
     Ok(PreparedTopic { directory, leaders, asked })
 }
 
-fn open(share: &ConnectionPartitions) -> Result<BrokerSocket> {
-    BrokerSocket::connect(share.leader, Duration::from_secs(30))
-        .with_context(|| format!("the leader of partition {} at {}", share.partitions[0], share.leader))
+impl ConnectionPartitions {
+    fn leader_name(&self) -> String {
+        format!("the leader of partition {} at {}", self.partitions[0], self.leader)
+    }
+
+    fn open(&self) -> Result<BrokerSocket> {
+        BrokerSocket::connect(self.leader, CONNECT_TIMEOUT).with_context(|| self.leader_name())
+    }
+
+    /// Also returns the id and the epoch of an idempotent producer.
+    fn open_producer(&self, args: &BenchProduceArgs) -> Result<(BrokerSocket, Option<(i64, i16)>)> {
+        if !args.idempotent {
+            return Ok((self.open()?, None));
+        }
+        let client = SetupClient::open(self.leader, &args.target.client_id, CONNECT_TIMEOUT);
+        let mut client = client.with_context(|| self.leader_name())?;
+        let granted = client.init_producer_id()?;
+        Ok((client.into_stream(), Some(granted)))
+    }
 }
 
-fn connect(shares: &[ConnectionPartitions]) -> Result<Vec<BrokerSocket>> {
-    shares.iter().map(open).collect()
+/// A short step opens its connections `at_once`. On a far link, one handshake after another would outlast its load.
+fn connect<T: Send>(
+    shares: &[ConnectionPartitions],
+    at_once: bool,
+    open: impl Fn(&ConnectionPartitions) -> Result<T> + Sync,
+) -> Result<Vec<T>> {
+    match at_once {
+        true => shares.chunks(HANDSHAKES_MAX).flat_map(|some| in_parallel(some, &open)).collect(),
+        false => shares.iter().map(open).collect(),
+    }
+}
+
+/// Returns what follows the stamp in each value. `count_max` is given if the run needs no more values.
+pub fn value_pool(
+    content: &ContentArgs,
+    record_bytes: usize,
+    stamp_bytes: usize,
+    count_max: Option<usize>,
+) -> Result<Arc<ValuePool>> {
+    let Some(path) = &content.values else {
+        let rest = record_bytes.checked_sub(stamp_bytes).with_context(|| {
+            format!(
+                "--record-size must be at least {stamp_bytes}: a record carries its number, time and checksum"
+            )
+        })?;
+        return Ok(Arc::new(ValuePool::random(rest, count_max.unwrap_or(usize::MAX))));
+    };
+    let pool = ValuePool::read(path)?;
+    if pool.is_partial {
+        note(&format!("{} is large, so only its first values are sent", path.display()));
+    }
+    Ok(Arc::new(pool))
+}
+
+pub fn check_uncompressed(topic_config: &[(String, String)]) -> Result<()> {
+    let compresses = |(key, value): &(String, String)| {
+        key == "compression.type" && !matches!(value.as_str(), "producer" | "uncompressed")
+    };
+    ensure!(
+        !topic_config.iter().any(compresses),
+        "the consumers cannot check compressed records: leave out `compression.type`"
+    );
+    Ok(())
+}
+
+/// Returns how many requests a connection may have in flight.
+fn in_flight(args: &BenchProduceArgs) -> usize {
+    match (args.in_flight, args.rate) {
+        (Some(chosen), _) => chosen,
+        (None, None) => 1,
+        (None, Some(_)) if args.idempotent => IDEMPOTENT_IN_FLIGHT_MAX,
+        (None, Some(rate)) => {
+            let requests = requests_per_second(rate, args.batch, args.linger, args.run.connections);
+            requests.clamp(IDEMPOTENT_IN_FLIGHT_MAX, IN_FLIGHT_MAX)
+        }
+    }
 }
 
 fn window(run: &RunArgs) -> MeasuredWindow {
@@ -174,19 +254,24 @@ impl WorkerThreads<'_> {
     }
 
     /// Starts `threads` workers, and splits the connections, the rate and the number of requests among them.
+    ///
+    /// `rate` counts requests, or records if they `linger`.
     fn start_all<W: LoadWire + Send + 'static>(
         &mut self,
         conns: Vec<LoadConnection<W>>,
         threads: usize,
-        requests_per_second: Option<f64>,
+        rate: Option<f64>,
+        linger: Option<LingerRules>,
         in_flight: usize,
     ) {
         let total = conns.len();
         let mut quota_left = self.plan.quota;
         for (i, group) in share_out(conns, threads).into_iter().enumerate() {
             let mut plan = self.plan.clone();
-            if let Some(rate) = requests_per_second {
-                plan.pace = LoadPacing::Open(OpenLoopSchedule::new(rate, group.len(), total, i));
+            if let Some(rate) = rate {
+                let schedule = OpenLoopSchedule::new(rate, group.len(), total, i);
+                plan.pace =
+                    linger.map_or(LoadPacing::Open(schedule), |rules| LoadPacing::Lingering(schedule, rules));
             }
             if let Some(left) = quota_left {
                 let part = left / (threads - i) as u64;
@@ -210,27 +295,52 @@ fn share_out<T>(conns: Vec<T>, threads: usize) -> Vec<Vec<T>> {
 /// What `cluster` and `scale` ask of a run, beyond the flags of `produce`.
 #[derive(Default)]
 pub struct ProduceExtras {
-    /// Gives each partition a consumer of its own, on as many threads as the producers have. Needs a connection for each
+    /// Gives each partition consumers of its own, on as many threads as the producers have. Needs a connection for each
     /// partition. A steered run prints nothing.
     pub steering: Option<Arc<RunSteering>>,
     /// Each request has a batch for so many neighbouring partitions. They must have one leader.
     pub span: Option<i32>,
+    /// Takes the place of the pool that the flags ask for.
+    pub values: Option<Arc<ValuePool>>,
+    pub latency_from: LatencyOrigin,
 }
 
 impl ProduceExtras {
-    /// A steered run is one of many short steps. On a far link, one handshake after another would outlast its load.
-    fn connect(&self, shares: &[ConnectionPartitions]) -> Result<Vec<BrokerSocket>> {
-        match self.steering {
-            Some(_) => shares.chunks(HANDSHAKES_MAX).flat_map(|some| in_parallel(some, open)).collect(),
-            None => connect(shares),
-        }
-    }
-
-    fn steered(&self, share: &ConnectionPartitions, is_producer: bool) -> Option<SteeredPartition> {
+    fn steered(&self, share: &ConnectionPartitions, reader: Option<usize>) -> Option<SteeredPartition> {
         let run = self.steering.clone()?;
         assert_eq!(share.partitions.len(), 1);
-        Some(SteeredPartition { run, partition: share.partitions[0] as usize, is_producer })
+        Some(SteeredPartition { run, partition: share.partitions[0] as usize, reader })
     }
+
+    fn readers(&self) -> usize {
+        self.steering.as_ref().map_or(1, |steering| steering.readers)
+    }
+}
+
+/// Refuses what cannot be measured before the topic is created, and returns the values.
+fn check_produce(args: &BenchProduceArgs, is_e2e: bool, extras: &ProduceExtras) -> Result<Arc<ValuePool>> {
+    check_run(&args.run)?;
+    if args.batch == 0 || args.in_flight.is_some_and(|count| count == 0 || count > IN_FLIGHT_MAX) {
+        bail!("--batch must be at least 1, and --in-flight 1 to {IN_FLIGHT_MAX}");
+    }
+    if args.idempotent && args.acks != AcksArg::All {
+        bail!("--idempotent needs --acks all");
+    }
+    if is_e2e {
+        check_uncompressed(&args.target.topic_config)?;
+    }
+    let too_large = || format!("a batch of {} such records is over 1 GiB", args.batch);
+    ensure!(args.record_size <= BATCH_BYTES_MAX, too_large());
+    let count_max = args.run.records.filter(|_| args.run.warmup.is_zero()).map(|records| records as usize);
+    let values = match &extras.values {
+        Some(values) => Arc::clone(values),
+        None => value_pool(&args.content, args.record_size, if is_e2e { STAMP_BYTES } else { 0 }, count_max)?,
+    };
+    ensure!(
+        values.bytes_max(args.batch).saturating_add(args.batch.saturating_mul(16)) <= BATCH_BYTES_MAX,
+        too_large()
+    );
+    Ok(values)
 }
 
 pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
@@ -238,20 +348,9 @@ pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
 }
 
 pub fn produce_with(args: &BenchProduceArgs, mode: RunMode, extras: &ProduceExtras) -> Result<RunSummary> {
-    check_run(&args.run)?;
-    if args.batch == 0 || args.in_flight == 0 || args.in_flight > IN_FLIGHT_MAX {
-        bail!("--batch must be at least 1, and --in-flight 1 to {IN_FLIGHT_MAX}");
-    }
-    if args.batch.saturating_mul(args.record_size.saturating_add(16)) > 1 << 30 {
-        bail!("a batch of {} records of {} bytes is over 1 GiB", args.batch, args.record_size);
-    }
-    if args.idempotent && args.acks != AcksArg::All {
-        bail!("--idempotent needs --acks all");
-    }
     let is_e2e = mode == RunMode::EndToEnd;
-    if is_e2e && args.record_size < STAMP_BYTES {
-        bail!("end to end needs a --record-size of at least {STAMP_BYTES} bytes for the time stamp");
-    }
+    let values = check_produce(args, is_e2e, extras)?;
+    let in_flight = in_flight(args);
     let PreparedTopic { directory, leaders, asked } = prepare(&args.target)?;
     let (shares, left_out) = deal(&leaders, args.run.connections);
     if !left_out.is_empty() {
@@ -259,7 +358,7 @@ pub fn produce_with(args: &BenchProduceArgs, mode: RunMode, extras: &ProduceExtr
             "no connection reaches the leaders of partitions {left_out:?}: they get no load (use more --connections)"
         ));
     }
-    let mut client = directory.connect()?;
+    let client = directory.connect()?;
     let versions =
         extras.span.map_or(produce::VERSIONS, |_| (produce::SPANNING_VERSION, produce::SPANNING_VERSION));
     let version = client.version(produce::API_KEY, versions, "Produce")?;
@@ -271,44 +370,48 @@ pub fn produce_with(args: &BenchProduceArgs, mode: RunMode, extras: &ProduceExtr
         topic: args.target.topic.clone(),
         acks: args.acks.wire(),
         timeout_ms: args.run.timeout.as_millis().clamp(1, 60_000) as i32,
-        batch: BatchTemplateSpec {
-            records: args.batch,
-            value_bytes: args.record_size,
-            timestamp_ms: since_epoch.as_millis() as i64,
-            producer_id: -1,
-            producer_epoch: -1,
-        },
-        stamp_run_id: is_e2e.then_some(run_id),
     };
-    let payload = ProducePayload::new(&spec);
+    let source = RecordSource {
+        values,
+        keys: args.content.keys.map(|count| KeySpace::new(count as u64, leaders.len())).transpose()?,
+        batch: args.batch,
+        started_ms: since_epoch.as_millis() as i64,
+        audit: is_e2e.then(|| Arc::new(RunAudit::new(run_id, leaders.keys().copied(), extras.readers()))),
+    };
+    let steering = extras.steering.as_deref();
+    let opened = connect(&shares, steering.is_some(), |share| share.open_producer(args))?;
     let mut conns = Vec::new();
-    for (index, (share, stream)) in shares.iter().zip(extras.connect(&shares)?).enumerate() {
-        let mut own = spec.clone();
-        if args.idempotent {
-            (own.batch.producer_id, own.batch.producer_epoch) = client.init_producer_id()?;
-        }
-        let wire = |partitions: &[i32]| ProduceWire::new(directory.clone(), own, payload.clone(), partitions);
+    for (index, (share, (stream, granted))) in shares.iter().zip(opened).enumerate() {
+        let identity = ProducerIdentity { index: u16::try_from(index)?, granted };
+        let wire = |partitions: &[i32]| {
+            ProduceWire::new(directory.clone(), spec.clone(), source.clone(), identity, partitions)
+        };
         let neighbour = |step| (share.partitions[0] + step) % leaders.len() as i32;
         let wire = match extras.span {
             Some(span) => wire(&Vec::from_iter((0..span).map(neighbour))).spanning(),
             None => wire(&share.partitions),
         };
-        let mut conn =
-            LoadConnection::new(index / args.run.threads, wire, stream, args.in_flight, INBOX_BYTES);
-        conn.steered = extras.steered(share, true);
+        let mut conn = LoadConnection::new(index / args.run.threads, wire, stream, in_flight, INBOX_BYTES);
+        conn.steered = extras.steered(share, None);
         conns.push(conn);
     }
     let ends_before = directory.offsets(&leaders, LogEdge::End)?;
-    let consumers = match is_e2e {
-        true => consumer_lanes(args, extras, &directory, &leaders, &ends_before, run_id)?,
-        false => Vec::new(),
+    let consumers = match &source.audit {
+        Some(audit) => {
+            let version = client.version(fetch::API_KEY, fetch::VERSIONS, "Fetch")?;
+            consumer_lanes(args, extras, &directory, &leaders, &ends_before, audit, version)?
+        }
+        None => Vec::new(),
     };
     let mut probe = CpuProbe::new(args.run.server_pid, args.run.idle)?;
-    let config = RunConfig::of_produce(args, mode, version, leaders.len());
+    let config = RunConfig {
+        in_flight,
+        record_bytes: source.record_bytes(),
+        ..RunConfig::of_produce(args, mode, version, leaders.len())
+    };
     let mut files = ReportFiles::open(&args.output, &config)?;
-    let steering = extras.steering.as_deref();
     files.shows_progress = steering.is_none();
-    let watch = TopicWatch::start(&directory, &asked);
+    let watch = TopicWatch::start_for(extras.steering.clone(), &directory, &asked);
 
     let window = window(&args.run);
     let consume_target = is_e2e.then(|| Arc::new(ConsumeTarget::default()));
@@ -322,7 +425,7 @@ pub fn produce_with(args: &BenchProduceArgs, mode: RunMode, extras: &ProduceExtr
         quota: requests,
         records_max: None,
         records_per_request: args.batch as u64,
-        bytes_per_request: (args.batch * args.record_size) as u64,
+        bytes_per_request: (args.batch * config.record_bytes) as u64,
         consume_target: None,
         abort: steering.map_or_else(Arc::default, |it| Arc::clone(&it.abort)),
         spin_ns: if args.spin { SPIN_NS } else { 0 },
@@ -339,16 +442,27 @@ pub fn produce_with(args: &BenchProduceArgs, mode: RunMode, extras: &ProduceExtr
         };
         worker_threads.start(plan, conns, LatencyKind::Arrivals, 1);
     }
-    let rate = args.rate.map(|records| records / args.batch as f64);
-    worker_threads.start_all(conns, args.run.threads, rate, args.in_flight);
+    let linger = args.linger.map(|linger| LingerRules {
+        batch_max: args.batch as u64,
+        linger_ns: linger.as_nanos() as u64,
+        counts_from_batch: extras.latency_from == LatencyOrigin::Batch,
+    });
+    let rate = args.rate.map(|records| if linger.is_some() { records } else { records / args.batch as f64 });
+    worker_threads.start_all(conns, args.run.threads, rate, linger, in_flight);
     let (roles, threads) = (worker_threads.roles, worker_threads.threads);
     drop(notes);
     let mut outcome = collect(&seen, &roles, &plan, consume_target.as_deref(), &mut probe, files)?;
     let _open: Vec<_> =
         threads.into_iter().map(|thread| thread.join().expect("a worker thread panicked")).collect();
-    let (growth, idle) = watch_growth(&directory, &leaders, &ends_before, &outcome).unzip();
+    // A step has no time for these round trips, and its audit says more.
+    let growth = steering.is_none().then(|| watch_growth(&directory, &leaders, &ends_before, &outcome));
+    let (growth, idle) = growth.flatten().unzip();
     let facts = TopicFacts { idle_partitions: idle.unwrap_or(left_out), ..watch.finish() };
-    Ok(RunSummary::new(config, &mut outcome, growth).on_topic(facts))
+    let mut summary = RunSummary::new(config, &mut outcome, growth).on_topic(facts);
+    if let Some(audit) = &source.audit {
+        summary.troubles.faults = audit.faults(outcome.failure.is_none());
+    }
+    Ok(summary)
 }
 
 /// Opens the connections of each consumer thread for an end-to-end run. They read from the present end of the log.
@@ -359,10 +473,10 @@ fn consumer_lanes(
     directory: &LeaderDirectory,
     leaders: &BTreeMap<i32, SocketAddr>,
     ends: &BTreeMap<i32, i64>,
-    run_id: u64,
+    audit: &Arc<RunAudit>,
+    version: i16,
 ) -> Result<Vec<Vec<LoadConnection<FetchWire>>>> {
-    let version = directory.connect()?.version(fetch::API_KEY, fetch::VERSIONS, "Fetch")?;
-    let spec = FetchSpec {
+    let spec = |reader| FetchSpec {
         version,
         client_id: args.target.client_id.clone(),
         topic: args.target.topic.clone(),
@@ -370,14 +484,16 @@ fn consumer_lanes(
         min_bytes: 1,
         max_bytes: wire_bytes(args.fetch_size),
         partition_max_bytes: wire_bytes(args.fetch_size),
-        stamp_run_id: Some(run_id),
+        audit: Some((Arc::clone(audit), reader)),
     };
     let (connections, threads) = match extras.steering {
-        Some(_) => (leaders.len(), args.run.threads),
+        Some(_) => (leaders.len() * extras.readers(), args.run.threads),
         None => (BTreeSet::from_iter(leaders.values()).len(), 1),
     };
+    let threads = threads.min(connections);
+    // Beyond one connection for each partition, the partitions repeat in their order.
     let (shares, _) = deal(leaders, connections);
-    let streams = extras.connect(&shares)?;
+    let streams = connect(&shares, extras.steering.is_some(), ConnectionPartitions::open)?;
     let conn = |(index, (share, stream)): (usize, (&ConnectionPartitions, BrokerSocket))| {
         let position = |partition: &i32| ConsumeRange {
             partition: *partition,
@@ -385,9 +501,10 @@ fn consumer_lanes(
             end_offset: i64::MAX,
         };
         let positions = share.partitions.iter().map(position).collect();
-        let wire = FetchWire::new(directory.clone(), spec.clone(), positions);
+        let reader = index / leaders.len();
+        let wire = FetchWire::new(directory.clone(), spec(reader), positions);
         let mut conn = LoadConnection::new(index / threads, wire, stream, 1, args.fetch_size + INBOX_BYTES);
-        conn.steered = extras.steered(share, false);
+        conn.steered = extras.steered(share, Some(reader));
         conn
     };
     Ok(share_out(shares.iter().zip(streams).enumerate().map(conn).collect(), threads))
@@ -421,7 +538,19 @@ fn watch_growth(
     }
 }
 
+/// Makes a consume run read only the end of the log, without printing anything.
+pub struct BacklogRead {
+    /// The most records to read of each partition.
+    pub records: u64,
+    pub abort: Arc<AtomicBool>,
+}
+
 pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
+    Ok(consume_with(args, None)?.0)
+}
+
+/// Also returns how many records lay between the start of the reading and the end of the log.
+pub fn consume_with(args: &BenchConsumeArgs, backlog: Option<&BacklogRead>) -> Result<(RunSummary, u64)> {
     check_run(&args.run)?;
     let PreparedTopic { directory, leaders, asked } = prepare(&args.target)?;
     let (shares, left_out) = deal(&leaders, args.run.connections);
@@ -429,8 +558,14 @@ pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
         note(&format!("no connection reaches the leaders of partitions {left_out:?}: they are not read"));
     }
     let version = directory.connect()?.version(fetch::API_KEY, fetch::VERSIONS, "Fetch")?;
-    let starts = directory.offsets(&leaders, LogEdge::Start)?;
+    let mut starts = directory.offsets(&leaders, LogEdge::Start)?;
     let ends = directory.offsets(&leaders, LogEdge::End)?;
+    if let Some(backlog) = backlog {
+        for (partition, start) in &mut starts {
+            *start = ends[partition].saturating_sub_unsigned(backlog.records).max(*start);
+        }
+    }
+    let behind = starts.iter().map(|(partition, start)| ends[partition].abs_diff(*start)).sum();
     let is_bounded = args.from == ConsumeFrom::Earliest && !args.follow;
     if is_bounded && starts == ends {
         bail!("topic `{}` is empty: produce to it first, or use --follow", args.target.topic);
@@ -443,10 +578,11 @@ pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
         min_bytes: wire_bytes(args.min_bytes),
         max_bytes: wire_bytes(args.fetch_size),
         partition_max_bytes: wire_bytes(args.fetch_size),
-        stamp_run_id: None,
+        audit: None,
     };
     let mut conns = Vec::new();
-    for (index, (share, stream)) in shares.iter().zip(connect(&shares)?).enumerate() {
+    let streams = connect(&shares, backlog.is_some(), ConnectionPartitions::open)?;
+    for (index, (share, stream)) in shares.iter().zip(streams).enumerate() {
         let position = |partition: &i32| ConsumeRange {
             partition: *partition,
             next_offset: if args.from == ConsumeFrom::Earliest { starts[partition] } else { ends[partition] },
@@ -471,7 +607,8 @@ pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
         window.start_ns = 0;
         config.warmup_s = 0.0;
     }
-    let files = ReportFiles::open(&args.output, &config)?;
+    let mut files = ReportFiles::open(&args.output, &config)?;
+    files.shows_progress = backlog.is_none();
     let watch = TopicWatch::start(&directory, &asked);
     let plan = WorkerPlan {
         clock: RunClock::start(),
@@ -484,21 +621,21 @@ pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
         records_per_request: 0,
         bytes_per_request: 0,
         consume_target: None,
-        abort: Arc::default(),
+        abort: backlog.map_or_else(Arc::default, |backlog| Arc::clone(&backlog.abort)),
         spin_ns: 0,
     };
     let (notes, seen) = channel();
     let mut worker_threads =
         WorkerThreads { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
-    worker_threads.start_all(conns, args.run.threads, None, 1);
+    worker_threads.start_all(conns, args.run.threads, None, None, 1);
     let (roles, threads) = (worker_threads.roles, worker_threads.threads);
     drop(notes);
     let mut outcome = collect(&seen, &roles, &plan, None, &mut probe, files)?;
     for thread in threads {
         thread.join().expect("a worker thread panicked");
     }
-    Ok(RunSummary::new(config, &mut outcome, None)
-        .on_topic(TopicFacts { idle_partitions: left_out, ..watch.finish() }))
+    let facts = TopicFacts { idle_partitions: left_out, ..watch.finish() };
+    Ok((RunSummary::new(config, &mut outcome, None).on_topic(facts), behind))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cli::TlsCostArgs;
 use crate::floor::FloorRow;
-use crate::kafka::batch::BatchTemplateSpec;
+use crate::kafka::batch;
 use crate::kafka::produce::{self, ProduceSpec};
 use crate::kafka::{error_name, whole_frame};
 use crate::load::recorder::latency_histogram;
@@ -37,16 +37,8 @@ pub fn measure(args: &TlsCostArgs) -> Result<Vec<FloorRow>> {
         topic: directory.topic,
         acks: -1,
         timeout_ms: TIMEOUT.as_millis() as i32,
-        batch: BatchTemplateSpec {
-            records: 1,
-            value_bytes: RECORD_BYTES,
-            timestamp_ms,
-            producer_id: -1,
-            producer_epoch: -1,
-        },
-        stamp_run_id: None,
     };
-    let request = produce::request(&spec, partition);
+    let request = spec.request(partition, &batch::random(1, RECORD_BYTES, timestamp_ms));
     let plain = TcpStream::connect(args.plain).with_context(|| format!("--plain {}", args.plain))?;
     plain.set_nodelay(true)?;
     plain.set_read_timeout(Some(TIMEOUT))?;

@@ -153,3 +153,15 @@ fn what_cannot_be_measured_is_refused_and_leaves_nothing() {
         assert!(error.contains(words), "{flags}: {error}");
     }
 }
+
+#[test]
+fn host_prints_its_loads_and_the_command_for_a_cluster_and_leaves_no_file() {
+    let folder = new_folder("host");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_highwater-bench"));
+    let output = command.args(["host", "--duration=20ms"]).current_dir(&folder).output().unwrap();
+    fs::remove_dir(&folder).unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(["  embedded, ", "  over a socket, "].map(|row| text.matches(row).count()), [4, 3], "{text}");
+    assert!(text.ends_with("cluster -b HOST:9092\n"), "{text}");
+}

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use highwater::cli::AccessArgs;
+use serde::{Deserialize, Serialize};
 
 use self::embedded::EmbeddedArgs;
 use crate::units::{parse_count, parse_duration, parse_key_value, parse_size};
@@ -36,6 +37,8 @@ pub struct BenchCli {
 pub enum BenchCommand {
     /// Find how much a cluster can take, at what latency, and what limits it. This saturates the cluster
     Cluster(ClusterArgs),
+    /// Start a node, and print its latency and rate beside what this host can do, in about a minute
+    Host(HostArgs),
     /// Measure produce throughput, and the latency from scheduled send time to acknowledgement
     Produce(BenchProduceArgs),
     /// Measure end-to-end latency, from a record's scheduled send time to its arrival at a consumer
@@ -74,10 +77,9 @@ impl BenchCommand {
     }
 }
 
-#[derive(Debug, Args)]
-#[command(mut_arg("out", |arg| arg.help("Folder for report.html and summary.json [default: ./bench-results/TIME-cluster]")))]
-pub struct ClusterArgs {
-    /// Bootstrap brokers, HOST or HOST:PORT, comma-separated
+#[derive(Clone, Debug, Args)]
+pub struct BootstrapArgs {
+    /// Bootstrap brokers, HOST:PORT, comma-separated
     #[arg(
         id = "bootstrap",
         long = "brokers",
@@ -87,6 +89,49 @@ pub struct ClusterArgs {
     )]
     #[arg(default_value = "127.0.0.1:9092", value_delimiter = ',')]
     pub brokers: Vec<String>,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct ContentArgs {
+    /// Take the values from this file, one from each line [default: random bytes]
+    #[arg(long, value_name = "FILE", conflicts_with = "record_size")]
+    pub values: Option<PathBuf>,
+    /// Give each record one of so many keys, of 8 bytes each (1000, 1M) [default: no keys]
+    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
+    pub keys: Option<f64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LatencyOrigin {
+    /// When the record was due
+    #[default]
+    Record,
+    /// When its batch was full or had lingered
+    Batch,
+}
+
+fn parse_linger(text: &str) -> Result<Duration, String> {
+    let linger = parse_duration(text)?;
+    (linger <= Duration::from_secs(1)).then_some(linger).ok_or(format!("`{text}` is over 1s: try 5ms"))
+}
+
+#[derive(Debug, Args)]
+pub struct HostArgs {
+    /// Folder on the disk to measure; the nodes' data is removed from it at the end
+    #[arg(long, default_value = ".")]
+    pub dir: PathBuf,
+    /// How long each of the seven loads is measured
+    #[arg(long, short = 'd', default_value = "4s", value_parser = parse_duration)]
+    pub duration: Duration,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("bootstrap", |arg| arg.help("Bootstrap brokers, HOST or HOST:PORT, comma-separated")))]
+#[command(mut_arg("out", |arg| arg.help("Folder for report.html and summary.json [default: ./bench-results/TIME-cluster]")))]
+pub struct ClusterArgs {
+    #[command(flatten)]
+    pub bootstrap: BootstrapArgs,
     /// The admin address of every node, comma-separated, for its metrics. One is enough if all have its port
     /// [default: port 9094 of each node's host]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
@@ -100,10 +145,36 @@ pub struct ClusterArgs {
     /// Bytes of each record's value
     #[arg(long, short = 's', default_value = "1KiB", value_parser = parse_size)]
     pub record_size: usize,
-    /// Records per batch, at every rate [default: what gives the top rate, and fewer at lower rates]
+    #[command(flatten)]
+    pub content: ContentArgs,
+    /// The most records in a batch [default: what gives the top rate, from 16 KiB to 1000 KiB]
     #[arg(long, short = 'B', value_parser = clap::value_parser!(u32).range(1..))]
     pub batch: Option<u32>,
-    /// Partitions, each with a producer and a consumer [default: two for each shard]
+    /// How long a batch that is not full waits for more records
+    #[arg(long, default_value = "5ms", value_parser = parse_linger)]
+    pub linger: Duration,
+    /// Requests in flight on a connection
+    #[arg(long, short = 'w', default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=4096))]
+    pub in_flight: u16,
+    /// Produce without sequence numbers
+    #[arg(long)]
+    pub no_idempotence: bool,
+    /// From when a record's latency counts
+    #[arg(long, value_enum, default_value_t)]
+    pub latency_from: LatencyOrigin,
+    /// Producers of each partition, each with a connection [default: as many as the top rate needs]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    pub producers: Option<u16>,
+    /// Consumers of each partition, each of which reads all its records
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=64))]
+    pub readers: u8,
+    /// Repeat the middle rate beside a reader that is so far behind in the whole topic, e.g. 1GiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub catch_up: Option<usize>,
+    /// Records per second at which to measure latency, e.g. 10k,50k [default: 10, 30, 50, 70 and 90 % of the top rate]
+    #[arg(long, value_parser = parse_count, value_delimiter = ',')]
+    pub rates: Vec<f64>,
+    /// Partitions of the topic [default: two for each shard]
     #[arg(long, short = 'p', value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub partitions: Option<u16>,
     /// Replicas of each partition [default: 3, or as many as there are nodes]
@@ -124,16 +195,8 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Args)]
 pub struct ConnectArgs {
-    /// Brokers, HOST:PORT, comma-separated; the first that answers is used
-    #[arg(
-        id = "bootstrap",
-        long = "brokers",
-        visible_alias = "bootstrap",
-        short = 'b',
-        value_name = "BROKERS"
-    )]
-    #[arg(default_value = "127.0.0.1:9092", value_delimiter = ',')]
-    pub brokers: Vec<String>,
+    #[command(flatten)]
+    pub bootstrap: BootstrapArgs,
     /// How many connections to open
     #[arg(long, short = 'c', default_value_t = 1000)]
     pub connections: u32,
@@ -147,16 +210,8 @@ pub struct ConnectArgs {
 
 #[derive(Debug, Args)]
 pub struct FailoverArgs {
-    /// Bootstrap brokers, HOST:PORT, comma-separated
-    #[arg(
-        id = "bootstrap",
-        long = "brokers",
-        visible_alias = "bootstrap",
-        short = 'b',
-        value_name = "BROKERS"
-    )]
-    #[arg(default_value = "127.0.0.1:9092", value_delimiter = ',')]
-    pub brokers: Vec<String>,
+    #[command(flatten)]
+    pub bootstrap: BootstrapArgs,
     /// Topic; created with three replicas when missing
     #[arg(long, short = 't', default_value = "bench-failover")]
     pub topic: String,
@@ -197,16 +252,8 @@ pub struct TlsCostArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct TargetArgs {
-    /// Bootstrap brokers, HOST:PORT, comma-separated
-    #[arg(
-        id = "bootstrap",
-        long = "brokers",
-        visible_alias = "bootstrap",
-        short = 'b',
-        value_name = "BROKERS"
-    )]
-    #[arg(default_value = "127.0.0.1:9092", value_delimiter = ',')]
-    pub brokers: Vec<String>,
+    #[command(flatten)]
+    pub bootstrap: BootstrapArgs,
     /// Topic; created when missing
     #[arg(long, short = 't', default_value = "bench")]
     pub topic: String,
@@ -315,12 +362,17 @@ pub struct BenchProduceArgs {
     /// Bytes of each record's value
     #[arg(long, short = 's', default_value = "1KiB", value_parser = parse_size)]
     pub record_size: usize,
+    #[command(flatten)]
+    pub content: ContentArgs,
+    /// Open loop: make each record due by itself. A batch leaves when it has --batch records, or has waited so long
+    #[arg(long, requires = "rate", conflicts_with = "records", value_parser = parse_linger)]
+    pub linger: Option<Duration>,
     /// Records per batch; a request carries one batch
     #[arg(long, short = 'B', default_value_t = 1)]
     pub batch: usize,
-    /// Requests in flight per connection
-    #[arg(long, short = 'w', default_value_t = 1)]
-    pub in_flight: usize,
+    /// Requests in flight per connection [default: 1; with --rate, those of one second, or 5 with --idempotent]
+    #[arg(long, short = 'w')]
+    pub in_flight: Option<usize>,
     #[arg(long, short = 'a', default_value = "all", value_enum, allow_hyphen_values = true)]
     pub acks: AcksArg,
     /// Produce with sequence numbers, each connection as a producer of its own
@@ -365,17 +417,10 @@ pub struct BenchConsumeArgs {
 }
 
 #[derive(Clone, Debug, Args)]
+#[command(mut_arg("bootstrap", |arg| arg.help("Brokers, HOST:PORT, comma-separated; connections go to each in turn")))]
 pub struct MetadataArgs {
-    /// Brokers, HOST:PORT, comma-separated; connections go to each in turn
-    #[arg(
-        id = "bootstrap",
-        long = "brokers",
-        visible_alias = "bootstrap",
-        short = 'b',
-        value_name = "BROKERS"
-    )]
-    #[arg(default_value = "127.0.0.1:9092", value_delimiter = ',')]
-    pub brokers: Vec<String>,
+    #[command(flatten)]
+    pub bootstrap: BootstrapArgs,
     /// Benchmark these etcd servers instead of brokers, with 200 B puts over gRPC (HOST:PORT, comma-separated)
     #[arg(long, value_delimiter = ',', conflicts_with = "bootstrap")]
     pub etcd: Vec<String>,
@@ -396,16 +441,8 @@ pub struct MetadataArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct GroupsArgs {
-    /// Bootstrap brokers, HOST:PORT, comma-separated
-    #[arg(
-        id = "bootstrap",
-        long = "brokers",
-        visible_alias = "bootstrap",
-        short = 'b',
-        value_name = "BROKERS"
-    )]
-    #[arg(default_value = "127.0.0.1:9092", value_delimiter = ',')]
-    pub brokers: Vec<String>,
+    #[command(flatten)]
+    pub bootstrap: BootstrapArgs,
     /// Topic that the groups read; created when missing
     #[arg(long, short = 't', default_value = "bench-groups")]
     pub topic: String,

@@ -1,7 +1,8 @@
 //! Decides what limits a cluster. This is a pure function of what was measured at the top rate.
 //!
 //! A closed loop queues its records before the slowest part, so the rules look for where a record spends its time. They
-//! look at processors first, because a thread that gets no core makes its disk and its links seem slow too.
+//! look at processors first, because a thread that gets no core makes its disk and its links seem slow too. Time
+//! that nothing explains is no evidence against a link: its round trip must show a distance or a queue.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +26,8 @@ const SLOW_FLUSH_S: f64 = 0.1;
 const LATE_S: f64 = 0.01;
 /// A control core that is this late can miss the renewal of its node's lease.
 const CONTROL_LATE_S: f64 = 0.1;
+/// A round trip shows a queue only if the load has lengthened it by so much.
+const QUEUE_S_MIN: f64 = 0.002;
 
 /// Times are means in seconds. Figures without a unit are shares of the measured time.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -37,6 +40,9 @@ pub struct Evidence {
     pub end_to_end_s: f64,
     pub retries: u64,
     pub nodes_out_of_sync: Vec<i32>,
+    /// The pauses that the brokers asked for, for each producer. Those of several requests in flight can overlap.
+    #[serde(default)]
+    pub throttled: f64,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -51,6 +57,7 @@ pub struct GeneratorLoad {
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct NodeLoad {
     pub id: i32,
     pub shards: Vec<ShardLoad>,
@@ -66,6 +73,37 @@ pub struct NodeLoad {
     pub answers_held: f64,
     pub follower_ack_s: BTreeMap<i32, f64>,
     pub control_lag_s: f64,
+    /// The appends whose producers the node has asked to pause, because its disk was behind.
+    pub appends_throttled: f64,
+    /// The round trip to each other node, and the longest of these without load.
+    pub round_trip_s: BTreeMap<i32, f64>,
+    pub idle_round_trip_s: f64,
+    /// The round trip between the load generator and this node.
+    pub client_round_trip: RoundTrip,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub struct RoundTrip {
+    pub idle_s: f64,
+    pub loaded_s: f64,
+}
+
+impl RoundTrip {
+    /// Returns whether the link is long enough for this wait, or has a queue.
+    fn explains(&self, wait_s: f64, seen: &Evidence) -> bool {
+        // On a full host, a probe waits for a core too.
+        let is_noise = seen.generator.host_busy >= SATURATED && self.loaded_s < LATE_S;
+        let has_queue = self.loaded_s >= (STANDS_OUT * self.idle_s).max(self.idle_s + QUEUE_S_MIN);
+        !is_noise && (has_queue || self.loaded_s >= SMALL_PART * wait_s)
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "A round trip took {} under the load, and {} before it",
+            time(self.loaded_s),
+            time(self.idle_s)
+        )
+    }
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -78,6 +116,7 @@ pub struct ShardLoad {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LimitKind {
+    Quota,
     Generator,
     GeneratorHost,
     ClientLink,
@@ -110,15 +149,20 @@ impl Limit {
 }
 
 pub fn decide(seen: &Evidence) -> Limit {
+    // The brokers state this limit themselves, and the others are inferred.
+    if let Some(limit) = quota(seen) {
+        return limit;
+    }
     let apply = |rule: fn(&Evidence) -> Option<Limit>| rule(seen);
     let processors = [generator, starved_node, shards, control_core].into_iter().filter_map(apply);
     // A node without metrics may be what the others wait for.
     let queues =
         [slow_disk, dropped_follower, client_link, disks, link].into_iter().filter(|_| seen.is_complete);
     let found = Vec::from_iter(processors.chain(queues.filter_map(apply)));
-    // On a full host every node waits, so only a saturated thread or a node that stands out says more.
+    // On a full host every node waits, so only a saturated thread, a long round trip or a node that stands out says more.
     let is_distinct = |limit: &&Limit| {
-        limit.node.is_some() || matches!(limit.kind, LimitKind::Generator | LimitKind::Shards)
+        limit.node.is_some()
+            || matches!(limit.kind, LimitKind::Generator | LimitKind::Shards | LimitKind::ClientLink)
     };
     let limit = match generator_host(seen) {
         Some(host) => Some(found.iter().find(is_distinct).cloned().unwrap_or(host)),
@@ -126,7 +170,7 @@ pub fn decide(seen: &Evidence) -> Limit {
     };
     limit.unwrap_or_else(|| {
         let why = match seen.is_complete {
-            true => "No core was saturated, and no disk or link explains the wait. More --partitions may give more",
+            true => "No core was saturated, and no quota, disk or link explains the wait. More --partitions or --producers may give more",
             false => "The load generator was not saturated, and not every node gave metrics",
         };
         Limit::new(LimitKind::NotKnown, "not known", why.to_owned())
@@ -147,11 +191,31 @@ impl Evidence {
     }
 
     fn holds_answers(&self) -> bool {
-        self.nodes.iter().any(|node| node.answers_held >= HELD_MIN)
+        self.nodes.iter().any(|node| node.answers_held >= HELD_MIN || node.appends_throttled > 0.0)
     }
 
     fn highest_beside(&self, node: &NodeLoad, figure: impl Fn(&NodeLoad) -> f64) -> Option<f64> {
         self.nodes.iter().filter(|other| other.id != node.id).map(figure).reduce(f64::max)
+    }
+
+    /// Returns the round trip between two nodes. Their control cores answer the probes, so their lateness is taken off.
+    fn round_trip(&self, [one, other]: [&NodeLoad; 2]) -> RoundTrip {
+        let measured = |from: &NodeLoad, to: &NodeLoad| from.round_trip_s.get(&to.id).copied().unwrap_or(0.0);
+        let probed_s = measured(one, other).max(measured(other, one));
+        RoundTrip {
+            idle_s: one.idle_round_trip_s.min(other.idle_round_trip_s),
+            loaded_s: (probed_s - one.control_lag_s - other.control_lag_s).max(0.0),
+        }
+    }
+
+    /// Returns a round trip that explains a wait between two nodes. The nodes probe seldom, but a queue on a node's own
+    /// link delays the load generator's handshakes too.
+    fn slow_round_trip(&self, ends: [&NodeLoad; 2], wait_s: f64) -> Option<RoundTrip> {
+        let of_client =
+            ends.map(|end| end.client_round_trip).into_iter().filter(|it| it.explains(f64::INFINITY, self));
+        Some(self.round_trip(ends))
+            .filter(|it| it.explains(wait_s, self))
+            .or(highest(of_client, |it| it.loaded_s))
     }
 
     /// Returns each leader and follower, with the time of an acknowledgement that the follower's disk does not explain.
@@ -164,6 +228,20 @@ impl Evidence {
         });
         timed.collect()
     }
+}
+
+fn quota(seen: &Evidence) -> Option<Limit> {
+    // Highwater's backpressure has the same field in an answer.
+    let is_backpressure = seen.nodes.iter().any(|node| node.appends_throttled > 0.0);
+    let doubt =
+        if seen.is_complete { "" } else { ". Without metrics, a broker's backpressure looks the same" };
+    let evidence = format!(
+        "The brokers asked for pauses that cover {} of the time. Look for quotas on the user, and on the client id \
+         highwater-bench{doubt}",
+        percent(seen.throttled.min(1.0))
+    );
+    (seen.throttled >= SMALL_PART && !is_backpressure)
+        .then(|| Limit::new(LimitKind::Quota, "a quota", evidence))
 }
 
 fn generator(seen: &Evidence) -> Option<Limit> {
@@ -253,10 +331,13 @@ fn control_core(seen: &Evidence) -> Option<Limit> {
 }
 
 fn client_link(seen: &Evidence) -> Option<Limit> {
+    let all = seen.nodes.iter().map(|node| node.client_round_trip);
+    let round_trip = highest(all.filter(|it| it.explains(seen.end_to_end_s, seen)), |it| it.loaded_s)?;
     let evidence = format!(
-        "A record took {} to its consumer, of which the slowest leader needed {} to commit it",
+        "A record took {} to its consumer, of which the slowest leader needed {} to commit it. {}",
         time(seen.end_to_end_s),
-        time(seen.append_s_max())
+        time(seen.append_s_max()),
+        round_trip.text()
     );
     let is_outside = seen.append_s_max() < SMALL_PART * seen.end_to_end_s && !seen.holds_answers();
     is_outside.then(|| {
@@ -291,10 +372,13 @@ fn slow_disk(seen: &Evidence) -> Option<Limit> {
 fn dropped_follower(seen: &Evidence) -> Option<Limit> {
     let node =
         seen.nodes.iter().find(|node| seen.nodes_out_of_sync == [node.id] && node.flush_s < SLOW_FLUSH_S)?;
+    let mut others = seen.nodes.iter().filter(|other| other.id != node.id);
+    let round_trip = others.find_map(|other| seen.slow_round_trip([other, node], seen.end_to_end_s))?;
     let evidence = format!(
-        "The node fell out of sync with {} from its leaders, although no shard was saturated and a flush took {}",
+        "The node fell out of sync with {} from its leaders, although no shard was saturated and a flush took {}. {}",
         byte_rate(node.replicated_bytes_per_s),
-        time(node.flush_s)
+        time(node.flush_s),
+        round_trip.text()
     );
     Some(Limit::of_node(LimitKind::Link, "the link", node.id, evidence))
 }
@@ -313,11 +397,12 @@ fn link(seen: &Evidence) -> Option<Limit> {
     let &([leader, follower], slowest_s) =
         highest(&links, |link| link.1).filter(|link| link.1 > SMALL_PART * seen.append_s_max())?;
     let evidence = format!(
-        "Node {} took {} to acknowledge records of node {}, not counting its disk. It received {} from its leaders",
+        "Node {} took {} to acknowledge records of node {}, not counting its disk. It received {} from its leaders. {}",
         follower.id,
         time(slowest_s),
         leader.id,
-        byte_rate(follower.replicated_bytes_per_s)
+        byte_rate(follower.replicated_bytes_per_s),
+        seen.slow_round_trip([leader, follower], slowest_s)?.text()
     );
     // A node is at fault if all links that avoid it are fast.
     let at_fault = |node: &NodeLoad| {
@@ -367,7 +452,8 @@ mod tests {
     }
 
     fn slow_acks(seen: &mut Evidence, is_slow: fn(i32, i32) -> bool) {
-        for NodeLoad { id, follower_ack_s, .. } in &mut seen.nodes {
+        for NodeLoad { id, follower_ack_s, round_trip_s, .. } in &mut seen.nodes {
+            round_trip_s.extend((1..=3).filter(|other| is_slow(*id, *other)).map(|other| (other, 0.05)));
             follower_ack_s.iter_mut().filter(|ack| is_slow(*id, *ack.0)).for_each(|ack| *ack.1 = 0.1);
         }
     }
@@ -408,6 +494,7 @@ mod tests {
             let dropped = |seen: &mut Evidence| {
                 (seen.nodes_out_of_sync, seen.nodes[1].flush_s, seen.nodes[1].disk_wait_s) =
                     (vec![2], flush_s, flush_s);
+                seen.nodes[1].client_round_trip = RoundTrip { idle_s: 0.001, loaded_s: 0.05 };
             };
             assert_eq!(named(dropped), name);
         }
@@ -428,7 +515,45 @@ mod tests {
             "the link from node 1 to node 3"
         );
         assert_eq!(named(|seen| slow_acks(seen, |_, _| true)), "the links between the nodes");
-        assert!(named(|seen| seen.end_to_end_s = 1.0).contains("between the load generator and the nodes"));
+    }
+
+    #[test]
+    fn time_outside_of_the_nodes_goes_to_the_network_only_if_a_round_trip_shows_it() {
+        let with = |idle_s, loaded_s| {
+            named(|seen| {
+                seen.end_to_end_s = 1.0;
+                seen.nodes[0].client_round_trip = RoundTrip { idle_s, loaded_s };
+            })
+        };
+        assert_eq!([with(0.0001, 0.0005), with(0.02, 0.02)], ["not known"; 2]);
+        assert_eq!(
+            [with(0.0001, 0.02), with(0.2, 0.2)],
+            ["the network between the load generator and the nodes"; 2]
+        );
+    }
+
+    #[test]
+    fn a_late_follower_on_a_link_with_short_round_trips_proves_nothing() {
+        let late = |round_trip_s: f64, host_busy| {
+            named(|seen| {
+                slow_acks(seen, |_, follower| follower == 3);
+                seen.nodes
+                    .iter_mut()
+                    .flat_map(|node| node.round_trip_s.values_mut())
+                    .for_each(|it| *it = round_trip_s);
+                seen.generator.host_busy = host_busy;
+            })
+        };
+        assert_eq!(late(0.001, 0.5), "not known");
+        assert_eq!(late(0.008, 1.0), "the cores of the load generator's host");
+        assert_eq!(late(0.05, 1.0), "the link of node 3");
+        assert_eq!(named(|seen| seen.nodes_out_of_sync = vec![2]), "not known");
+    }
+
+    #[test]
+    fn pauses_are_a_quota_unless_a_disk_has_asked_for_them() {
+        assert_eq!(named(|seen| (seen.throttled, seen.generator.host_busy) = (0.9, 1.0)), "a quota");
+        assert_eq!(named(|seen| (seen.throttled, seen.nodes[0].appends_throttled) = (0.9, 5.0)), "the disks");
     }
 
     #[test]

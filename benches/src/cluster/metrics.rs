@@ -77,6 +77,14 @@ pub fn load(id: i32, readings: &[(f64, Scrape)]) -> Option<NodeLoad> {
     let written_bytes_per_s = growth("journal_written_bytes_total") / seconds;
     // Little's law gives the wait of a byte, which can be for several flushes.
     let queued_s = unflushed.sum::<f64>() / readings.len() as f64 / written_bytes_per_s.max(1.0);
+    // The gauge is the shortest of three probes, so even its highest reading is no outlier.
+    let mut round_trip_s = BTreeMap::<i32, f64>::new();
+    for (node, seconds) in
+        readings.iter().flat_map(|(_, scrape)| scrape.by("peer_round_trip_seconds", "node"))
+    {
+        let highest = round_trip_s.entry(node).or_default();
+        *highest = highest.max(seconds);
+    }
     Some(NodeLoad {
         id,
         shards: growth_by("turn_cpu_seconds_sum", "shard").into_iter().map(shard).collect(),
@@ -89,6 +97,9 @@ pub fn load(id: i32, readings: &[(f64, Scrape)]) -> Option<NodeLoad> {
         answers_held: growth("answer_held_seconds_sum") / seconds,
         follower_ack_s: growth_by("follower_ack_seconds_sum", "node").into_iter().filter_map(ack).collect(),
         control_lag_s: mean("control_lag_seconds"),
+        appends_throttled: growth("appends_throttled_total"),
+        round_trip_s,
+        ..NodeLoad::default()
     })
 }
 

@@ -1,8 +1,10 @@
 //! The `cluster` command finds a cluster's top rate, measures the latency at a ladder of lower rates, and names the limit.
 
+mod catch_up;
 mod generator;
 mod html;
 mod limit;
+mod load;
 mod metrics;
 mod step;
 mod summary;
@@ -17,59 +19,44 @@ use highwater::cli::AccessArgs;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use self::html::page;
-use self::step::{LoadShape, Step, StepResult};
-use self::summary::{ClusterSummary, RateFigures, StepTotals};
+use self::limit::LimitKind;
+use self::load::{ClusterLoad, LoadShape, SEARCH_STEPS_MAX};
+use self::step::{Step, StepResult};
+pub use self::summary::ClusterSummary;
+use self::summary::{CatchUpFigures, RateFigures, RatePoint, StepTotals};
 use self::survey::{Survey, SurveyedNode};
 use self::topic::OwnTopic;
 use crate::cli::ClusterArgs;
 use crate::cpu::BenchHost;
-use crate::kafka::batch::STAMP_BYTES;
 use crate::readback::{TopicFacts, TopicRequest, TopicWatch};
 use crate::report::plot::micros;
-use crate::report::summary::TOOL;
+use crate::report::summary::{METHOD, TOOL};
 use crate::report::{self, ReportFiles};
-use crate::units::{byte_rate, counted, grouped, named, size, unix_ms};
+use crate::units::{byte_rate, counted, grouped, named, percent, size, unix_ms};
 use crate::waiting::{catch_signals, check_signals};
 
 const CLIENT_ID: &str = "highwater-bench";
-/// The KiB of a batch and the batches in flight, for each partition. The search begins small, since a narrow link
-/// would take minutes to deliver the last of these, and its follower would leave the ISR.
-const SEARCH: [(usize, usize); 5] = [(16, 4), (64, 4), (256, 4), (512, 8), (1000, 16)];
 /// Each load of the search waits about four times as long as the one before, once the cluster is saturated. A replica
 /// whose flush takes most of a second leaves the ISR.
 const QUEUED_S: f64 = 0.1;
 const WAIT_S_MAX: f64 = 1.0;
-const IN_FLIGHT_BYTES_MAX: usize = 2 << 30;
-const IN_FLIGHT_MAX: usize = 4096;
-/// The most that a batch needs for a record, besides its value.
-const RECORD_OVERHEAD_BYTES: usize = 16;
-const BATCH_BYTES_MAX: usize = 8 << 20;
 /// The offered rates, as shares of the top rate.
 const LADDER: [f64; 5] = [0.1, 0.3, 0.5, 0.7, 0.9];
+const OFFERED_SHARE_MAX: f64 = 10.0;
 /// A step at the top rate lasts as long as so many others.
 const TOP_WEIGHT: usize = 2;
 const STEP_SECONDS_MIN: f64 = 0.1;
-/// No further round of the ladder begins after this multiple of `--duration`.
+/// After this multiple of `--duration`, no rate is measured a second time.
 const OVERTIME: f64 = 1.2;
 const SILENT_SECONDS_MAX: f64 = 30.0;
 
-/// Returns whether the run was whole, and all acknowledged records arrived.
+/// Returns whether the run was whole, and all acknowledged records arrived as they were sent.
 pub fn run(args: &ClusterArgs, access: &AccessArgs) -> Result<bool> {
-    ensure!(
-        args.record_size >= STAMP_BYTES,
-        "--record-size must be at least {STAMP_BYTES}: a record carries its time"
-    );
-    let batch_bytes =
-        (args.record_size + RECORD_OVERHEAD_BYTES).saturating_mul(args.batch.unwrap_or(1) as usize);
-    ensure!(
-        batch_bytes <= BATCH_BYTES_MAX,
-        "a batch may have {}: lower --batch or --record-size",
-        size(BATCH_BYTES_MAX as u64)
-    );
+    let load = ClusterLoad::plan(args)?;
     let files = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
     catch_signals()?;
-    let mut sweep = Sweep::plan(args, access, batch_bytes)?;
+    let mut sweep = Sweep::plan(args, access, &load)?;
     let folder = ReportFiles::folder_of(&args.output, "cluster", sweep.started_unix_ms);
     folder.as_deref().map(report::create_folder).transpose()?;
 
@@ -83,7 +70,17 @@ pub fn run(args: &ClusterArgs, access: &AccessArgs) -> Result<bool> {
     let failures =
         Vec::from_iter(outcomes.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")));
     let failure = (!failures.is_empty()).then(|| failures.join("; "));
-    let Some(summary) = sweep.summary(failure) else { bail!(failures.join("; ")) };
+    let totals = sweep.totals.clone();
+    let Some(summary) = sweep.summary(failure) else {
+        // This removes the folder only if it is empty.
+        folder.inspect(|folder| _ = std::fs::remove_dir(folder));
+        ensure!(totals.faults.total() > 0, failures.join("; "));
+        let failure = failures.join("; ");
+        let verdict = totals.faults.verdict(totals.acknowledged_records, false);
+        let text = format!("\nrecords     {verdict}\nSTOPPED     {failure}");
+        report::print(&args.output, &text, &serde_json::json!({ "totals": totals, "failure": failure }))?;
+        return Ok(false);
+    };
     let mut text = summary.text();
     if let Some(folder) = folder {
         ReportFiles::finish(&folder, &summary, page(std::slice::from_ref(&summary)))?;
@@ -96,9 +93,11 @@ pub fn run(args: &ClusterArgs, access: &AccessArgs) -> Result<bool> {
 /// The steps of one run, and their results so far.
 struct Sweep<'a> {
     args: &'a ClusterArgs,
+    load: &'a ClusterLoad,
     survey: Survey,
     topic: OwnTopic,
     needs_new_topic: bool,
+    is_searching: bool,
     other_runs: Option<String>,
     began: Instant,
     started_unix_ms: u64,
@@ -110,11 +109,13 @@ struct Sweep<'a> {
     totals: StepTotals,
     search: Vec<RateFigures>,
     top: Vec<StepResult>,
-    ladder: [Vec<StepResult>; LADDER.len()],
+    ladder: Vec<Vec<StepResult>>,
+    catch_up: Vec<StepResult>,
+    timeline: Vec<RatePoint>,
 }
 
 impl<'a> Sweep<'a> {
-    fn plan(args: &'a ClusterArgs, access: &AccessArgs, batch_bytes: usize) -> Result<Self> {
+    fn plan(args: &'a ClusterArgs, access: &AccessArgs, load: &'a ClusterLoad) -> Result<Self> {
         let (began, started_unix_ms) = (Instant::now(), unix_ms());
         let survey = Survey::take(args, access)?;
         let down = survey.nodes.iter().filter(|node| node.listed.is_down).map(|node| node.listed.id);
@@ -126,7 +127,7 @@ impl<'a> Sweep<'a> {
             );
         }
         survey.lack_of_metrics.iter().for_each(|lack| eprintln!("warning: {lack}"));
-        let topic = OwnTopic::plan(args, &survey, batch_bytes + (1 << 20))?;
+        let topic = OwnTopic::plan(args, &survey, load)?;
         let other_runs = topic.other_runs();
         other_runs.iter().for_each(|others| eprintln!("warning: {others}"));
         eprintln!(
@@ -138,11 +139,14 @@ impl<'a> Sweep<'a> {
             counted(topic.spec.replication as usize, "replica"),
             size(topic.room_bytes)
         );
+        let rungs = if args.rates.is_empty() { LADDER.len() } else { args.rates.len() };
         Ok(Sweep {
             args,
+            load,
             survey,
             topic,
             needs_new_topic: false,
+            is_searching: true,
             other_runs,
             began,
             started_unix_ms,
@@ -152,76 +156,91 @@ impl<'a> Sweep<'a> {
             totals: StepTotals::default(),
             search: Vec::new(),
             top: Vec::new(),
-            ladder: Default::default(),
+            ladder: Vec::from_iter((0..rungs).map(|_| Vec::new())),
+            catch_up: Vec::new(),
+            timeline: Vec::new(),
         })
+    }
+
+    /// Returns the weight of all steps after the search.
+    fn weight_of_rounds(&self) -> usize {
+        self.args.rounds as usize
+            * (TOP_WEIGHT + self.ladder.len() + usize::from(self.args.catch_up.is_some()))
+    }
+
+    fn is_overtime(&self) -> bool {
+        self.began.elapsed() > self.args.duration.mul_f64(OVERTIME)
+    }
+
+    fn closed_loop(&self, shape: LoadShape) -> Step<'a> {
+        Step { load: self.load, shape, has_catch_up: false, rate: None, seconds: 0.0 }
     }
 
     fn measure(&mut self) -> Result<()> {
         let rounds = self.args.rounds as usize;
-        let after_search = rounds * (TOP_WEIGHT + LADDER.len());
-        self.weight_left = 1 + SEARCH.len() + after_search;
+        self.weight_left = 1 + SEARCH_STEPS_MAX + self.weight_of_rounds();
         let shape = self.find_shape()?;
-        self.weight_left = after_search;
+        self.is_searching = false;
+        self.weight_left = self.weight_of_rounds();
         for round in 1..=rounds {
-            let result = self.step(&format!("top rate {round}/{rounds}"), shape, None, TOP_WEIGHT)?;
+            if round > 1 && self.is_overtime() {
+                break;
+            }
+            let result =
+                self.step(&format!("top rate {round}/{rounds}"), self.closed_loop(shape), TOP_WEIGHT)?;
             self.top.push(result);
         }
         let top = RateFigures::of(&self.top).expect("there is a round").records_per_s.median;
-        let mut rungs = LADDER.len();
+        let mut rates = self.offered_rates(top);
+        let middle = rates.len() / 2;
         for round in 1..=rounds {
-            if round > 1 && self.began.elapsed() > self.args.duration.mul_f64(OVERTIME) {
-                report::note("the time is up, so the remaining rounds are left out");
-                break;
-            }
-            for (rung, share) in LADDER.into_iter().enumerate().take(rungs) {
-                // A real producer's batches grow with the rate, and also with its wait for acknowledgements.
-                let batch = if self.args.batch.is_some() {
-                    shape.batch
-                } else {
-                    (shape.batch as f64 * share * share).ceil() as usize
-                };
-                let in_flight = (2 * shape.in_flight * shape.batch / batch).min(IN_FLIGHT_MAX);
-                let (name, rate) = (format!("{:.0} % {round}/{rounds}", share * 100.0), rounded(top * share));
-                let result = self.step(&name, LoadShape { batch, in_flight }, Some(rate), 1)?;
+            for (rung, (name, rate)) in rates.clone().into_iter().enumerate() {
+                if round > 1 && self.is_overtime() {
+                    report::note("the time is up, so the remaining rounds are left out");
+                    return Ok(());
+                }
+                let step = Step { rate: Some(rate), ..self.closed_loop(self.load.scaled(shape, rate / top)) };
+                let result = self.step(&format!("{name} {round}/{rounds}"), step, 1)?;
                 let is_swamped = result.run.troubles.unanswered > 0;
                 self.ladder[rung].push(result);
                 if is_swamped {
                     report::note(
                         "the cluster fell far behind, so this rate and higher ones are not offered again",
                     );
-                    rungs = rung;
+                    rates.truncate(rung);
                     break;
+                }
+                if rung == middle && self.args.catch_up.is_some() {
+                    let step = Step { has_catch_up: true, ..step };
+                    let result = self.step(&format!("catch-up {round}/{rounds}"), step, 1)?;
+                    self.catch_up.push(result);
                 }
             }
         }
         Ok(())
     }
 
-    /// Returns the loads to try. Those that could get as far ahead of a consumer as retention reaches are left out.
-    fn shapes(&self) -> Vec<LoadShape> {
-        let record_bytes = self.args.record_size + RECORD_OVERHEAD_BYTES;
-        let bytes_max =
-            (self.topic.retained_bytes as usize / 8).min(IN_FLIGHT_BYTES_MAX / self.topic.partitions());
-        let fitting = SEARCH.into_iter().filter(|(kib, batches)| (kib << 10) * batches <= bytes_max);
-        let mut shapes = Vec::from_iter(fitting.map(|(kib, batches)| {
-            let batch = self.args.batch.map_or(((kib << 10) / record_bytes).max(1), |batch| batch as usize);
-            LoadShape {
-                batch,
-                in_flight: ((kib << 10) * batches / (batch * record_bytes)).clamp(1, IN_FLIGHT_MAX),
-            }
-        }));
-        shapes.dedup();
-        shapes
+    /// Returns the rates of the ladder in ascending order, each with its name.
+    fn offered_rates(&self, top: f64) -> Vec<(String, f64)> {
+        let mut rates = match &self.args.rates[..] {
+            [] => LADDER.map(|share| (percent(share), rounded(top * share))).into(),
+            chosen => Vec::from_iter(chosen.iter().map(|rate| (grouped(*rate), *rate))),
+        };
+        rates.sort_by(|a, b| a.1.total_cmp(&b.1));
+        for (name, _) in rates.extract_if(.., |(_, rate)| *rate > OFFERED_SHARE_MAX * top) {
+            report::note(&format!("{name} records/s is far above the top rate, and is not offered"));
+        }
+        rates
     }
 
     /// Raises the load until that only lengthens a queue. Returns the lightest load that comes near the best rate.
     fn find_shape(&mut self) -> Result<LoadShape> {
-        let shapes = self.shapes();
+        let shapes = self.load.shapes(self.topic.partitions(), self.topic.retained_bytes);
         let (mut chosen, mut best) = (shapes[0], 0.0);
-        self.step("warm-up", chosen, None, 1)?;
+        self.step("warm-up", self.closed_loop(chosen), 1)?;
         for shape in shapes {
             let facts = self.facts.clone();
-            let result = self.step("search", shape, None, 1)?;
+            let result = self.step("search", self.closed_loop(shape), 1)?;
             if !result.evidence.nodes_out_of_sync.is_empty() && best > 0.0 {
                 report::note(
                     "replicas fell out of sync under this load, so a lighter one is measured on a new topic",
@@ -245,18 +264,17 @@ impl<'a> Sweep<'a> {
         Ok(chosen)
     }
 
-    fn step(&mut self, name: &str, shape: LoadShape, rate: Option<f64>, weight: usize) -> Result<StepResult> {
+    /// Gives a step its share of the time that is left, and runs it.
+    fn step(&mut self, name: &str, mut step: Step<'_>, weight: usize) -> Result<StepResult> {
         let left = self.args.duration.saturating_sub(self.began.elapsed()).as_secs_f64();
         let share = left * weight as f64 / self.weight_left as f64;
         self.weight_left -= weight;
         // After a long wait, a late end is better than steps too short to mean anything.
-        let usual = self.args.duration.as_secs_f64()
-            / (SEARCH.len() + self.args.rounds as usize * (TOP_WEIGHT + LADDER.len())) as f64;
-        let seconds = (share - self.overhead_s).max(usual * weight as f64 / 2.0).max(STEP_SECONDS_MIN);
-        let mut step = Step { shape, record_bytes: self.args.record_size, rate, seconds };
+        let usual = self.args.duration.as_secs_f64() / (SEARCH_STEPS_MAX + self.weight_of_rounds()) as f64;
+        step.seconds = (share - self.overhead_s).max(usual * weight as f64 / 2.0).max(STEP_SECONDS_MIN);
         loop {
             let result = self.attempt(name, &step)?;
-            if result.rate() > 0.0 || rate.is_some() && !result.has_filled_room {
+            if result.rate() > 0.0 || step.rate.is_some() && !result.has_filled_room {
                 return Ok(result);
             }
             // Nothing was measured: the warm-up has filled the room, or a record takes longer than the step.
@@ -280,7 +298,7 @@ impl<'a> Sweep<'a> {
         Ok(())
     }
 
-    fn attempt(&mut self, name: &str, step: &Step) -> Result<StepResult> {
+    fn attempt(&mut self, name: &str, step: &Step<'_>) -> Result<StepResult> {
         if !self.facts.nodes_down.is_empty() {
             self.refresh_nodes()?;
         }
@@ -295,27 +313,40 @@ impl<'a> Sweep<'a> {
         })?;
         self.overhead_s = (began.elapsed().as_secs_f64() - step.seconds).max(0.0);
         self.needs_new_topic = result.has_filled_room;
+        let start_s = (result.measured_from - self.began).as_secs_f64();
+        self.timeline.extend(result.run.seconds.iter().map(|second| RatePoint {
+            at_s: start_s + second.at_s,
+            records_per_s: second.records_per_s,
+            offered_per_s: step.rate,
+            is_search: self.is_searching,
+        }));
         let (run, totals) = (&result.run, &mut self.totals);
         writeln!(
             stderr(),
-            "{:>4.0} s  {name:<13} batches of {:<5} {:>11} records/s {:>11}   p50 {:>8}   p99 {:>8}",
+            "{:>4.0} s  {name:<13} {:>4} x batches of {:<5.0} {:>11} records/s {:>11}   p50 {:>8}   p99 {:>8}",
             self.began.elapsed().as_secs_f64(),
-            step.shape.batch,
+            run.config.connections,
+            run.mean_batch(),
             grouped(result.rate()),
-            byte_rate(result.rate() * step.record_bytes as f64),
+            byte_rate(result.rate() * self.load.record_bytes as f64),
             micros(run.latency.p50_us),
             micros(run.latency.p99_us)
         )?;
         run.topic.iter().for_each(|facts| self.facts.include(facts));
-        if let Some(failure) = &run.failure {
-            bail!("{failure}");
-        }
-        totals.acknowledged_records += run.log_growth.map_or(run.throughput.records, |growth| growth.acked);
-        totals.missing_records += run.troubles.missing_records;
+        totals.acknowledged_records += run.acknowledged_records;
+        totals.faults = totals.faults.plus(run.troubles.faults);
+        totals.throttled_answers += run.troubles.throttled;
         totals.retried_requests += run.troubles.retried;
         totals.unanswered_requests += run.troubles.unanswered;
         totals.steps_cut_short += usize::from(result.has_filled_room);
-        ensure!(run.troubles.failed + run.troubles.missing_records == 0, "{}", run.troubles.line());
+        if let Some(failure) = &run.failure {
+            match run.troubles.line().as_str() {
+                "none" => bail!("{failure}"),
+                troubles => bail!("{failure} ({troubles})"),
+            }
+        }
+        ensure!(!run.has_faults(), "records did not arrive as they were sent, in the step `{name}`");
+        ensure!(run.troubles.failed == 0, "{}", run.troubles.line());
         Ok(result)
     }
 
@@ -330,6 +361,7 @@ impl<'a> Sweep<'a> {
         }
         let summary = ClusterSummary {
             tool: TOOL.to_owned(),
+            method: METHOD,
             label: self.args.output.label.clone(),
             started_unix_ms: self.started_unix_ms,
             command: self.command(),
@@ -337,12 +369,16 @@ impl<'a> Sweep<'a> {
             nodes: self.survey.nodes,
             topic: self.facts,
             partitions: self.top[typical].run.config.partitions,
-            record_bytes: self.args.record_size,
+            record_bytes: self.load.record_bytes,
+            clients: self.load.settings.clone(),
+            top_is_lower_bound: matches!(limit.kind, LimitKind::Generator | LimitKind::GeneratorHost),
             top: RateFigures::of(&self.top)?,
             limit: self.survey.is_highwater.then_some(limit),
             load: self.top[typical].evidence.clone(),
             ladder: self.ladder.iter().filter_map(|rounds| RateFigures::of(rounds)).collect(),
             search: self.search,
+            catch_up: CatchUpFigures::of(&self.catch_up),
+            timeline: self.timeline,
             totals: self.totals,
             failure,
             warnings: Vec::new(),

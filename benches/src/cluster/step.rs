@@ -1,18 +1,20 @@
 //! Runs one load on the command's topic, and meanwhile watches the nodes, their disks and this process.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use serde::{Deserialize, Serialize};
 
+use super::catch_up::CatchUpPasses;
 use super::generator::{self, GeneratorReading};
-use super::limit::Evidence;
+use super::limit::{Evidence, NodeLoad, RoundTrip};
+use super::load::{ClusterLoad, LoadShape};
 use super::metrics::{self, Scrape};
 use super::survey::{Survey, SurveyedNode};
 use super::topic::OwnTopic;
-use crate::cli::{BenchCommand, BenchProduceArgs};
+use crate::cli::{BenchCommand, BenchProduceArgs, ContentArgs};
 use crate::load::steering::RunSteering;
 use crate::parallel::in_parallel;
 use crate::report::summary::{RunMode, RunSummary};
@@ -26,16 +28,12 @@ const READINGS: u32 = 8;
 const TICK: Duration = Duration::from_millis(10);
 const DISK_LOOK_INTERVAL_S: f64 = 0.25;
 
-/// What the producer of each partition sends.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoadShape {
-    pub batch: usize,
-    pub in_flight: usize,
-}
-
-pub struct Step {
+#[derive(Clone, Copy)]
+pub struct Step<'a> {
+    pub load: &'a ClusterLoad,
     pub shape: LoadShape,
-    pub record_bytes: usize,
+    /// Whether a reader catches up beside the load.
+    pub has_catch_up: bool,
     /// `None` is a closed loop.
     pub rate: Option<f64>,
     /// This includes the warm-up.
@@ -47,6 +45,9 @@ pub struct StepResult {
     /// It has no nodes after an open loop, whose latencies a scrape would disturb.
     pub evidence: Evidence,
     pub has_filled_room: bool,
+    /// When the warm-up ended.
+    pub measured_from: Instant,
+    pub catch_up: Option<CatchUpPasses>,
 }
 
 impl StepResult {
@@ -55,51 +56,74 @@ impl StepResult {
     }
 }
 
-impl Step {
+impl Step<'_> {
     fn args(&self, topic: &OwnTopic) -> Result<BenchProduceArgs> {
-        let (Step { shape: LoadShape { batch, in_flight }, record_bytes, seconds, .. }, partitions) =
-            (self, topic.partitions());
+        let Step { load, shape, seconds, .. } = self;
+        let partitions = topic.partitions();
+        let connections = partitions * shape.producers;
         // The consumers get as many threads again.
-        let threads = (std::thread::available_parallelism()?.get() / 2).clamp(1, partitions);
+        let threads = (std::thread::available_parallelism()?.get() / 2).clamp(1, connections);
         let line = format!(
-            "e2e -b {} -t {} -p {partitions} -c {partitions} --threads {threads} -s {record_bytes} -B {batch} -w {in_flight} \
-             --fetch-size {} --warmup {:.3} -d {:.3} --drain 30s --timeout 60s --no-files",
+            "e2e -b {} -t {} -p {partitions} -c {connections} --threads {threads} -B {} -w {} --fetch-size {} \
+             --warmup {:.3} -d {:.3} --drain 30s --timeout 60s --no-files",
             topic.directory.brokers.join(","),
             topic.spec.name,
-            (batch * in_flight * record_bytes).clamp(1 << 20, 8 << 20),
+            shape.batch,
+            shape.in_flight,
+            (shape.records_in_flight() * load.record_bytes).clamp(1 << 20, 8 << 20),
             seconds * WARMUP_SHARE,
             seconds * (1.0 - WARMUP_SHARE)
         );
         let BenchCommand::E2e(args) = BenchCommand::of_line(&line)? else { unreachable!("it says so") };
-        Ok(BenchProduceArgs { rate: self.rate, ..args })
+        Ok(BenchProduceArgs {
+            rate: self.rate,
+            linger: self.rate.map(|_| load.linger),
+            idempotent: load.settings.idempotent,
+            content: ContentArgs { values: None, keys: load.settings.shaping.keys.map(|count| count as f64) },
+            ..args
+        })
     }
 
     pub fn run(&self, survey: &Survey, topic: &OwnTopic) -> Result<StepResult> {
         let args = self.args(topic)?;
         let backlog_end_ns = ((self.seconds + BACKLOG_S_MAX) * 1e9) as u64;
+        let readers = self.load.settings.readers;
         let steering =
-            RunSteering::new(topic.partitions(), self.shape.batch * self.shape.in_flight, backlog_end_ns);
-        let extras = ProduceExtras { steering: Some(steering.clone()), span: None };
+            RunSteering::new(topic.partitions(), readers, self.shape.records_in_flight(), backlog_end_ns);
+        let extras = ProduceExtras {
+            steering: Some(steering.clone()),
+            values: Some(Arc::clone(&self.load.values)),
+            latency_from: self.load.settings.latency_from,
+            span: None,
+        };
         let watch = StepWatch { steering: &steering, seconds: self.seconds };
         let node_load = |node: &SurveyedNode| {
             let admin = node.admin.as_ref().filter(|_| self.rate.is_none())?;
-            metrics::load(
-                node.listed.id,
-                &watch.readings(|| Scrape::take(admin).ok().filter(Scrape::has_all_shards)),
-            )
+            watch.node_load(node, || Scrape::take(admin).ok().filter(Scrape::has_all_shards))
         };
-        let (run, nodes, generator) = std::thread::scope(|scope| {
+        let is_over = Arc::new(AtomicBool::new(false));
+        let catch_up = || {
+            let bytes = topic
+                .backlog_bytes
+                .filter(|_| self.has_catch_up && watch.wait_until(self.seconds * WARMUP_SHARE))?;
+            let records = bytes.div_ceil(self.load.stored_bytes as u64).max(1);
+            Some(CatchUpPasses::run(topic, records, args.run.threads, &is_over))
+        };
+        let (run, nodes, generator, catch_up) = std::thread::scope(|scope| {
+            let catch_up = scope.spawn(catch_up);
             scope.spawn(|| in_parallel(survey.live(), |node| watch.guard_disk(node, topic)));
             let nodes = scope.spawn(|| in_parallel(survey.live(), node_load));
             let own = scope.spawn(|| watch.readings(GeneratorReading::take));
             let paused = scope.spawn(|| watch.share_overslept());
             let run = run::produce_with(&args, RunMode::EndToEnd, &extras);
             steering.abort.store(true, Relaxed);
+            is_over.store(true, Relaxed);
             let sound = "no watcher panics";
             (
                 run,
                 nodes.join().expect(sound),
                 generator::load(&own.join().expect(sound), paused.join().expect(sound)),
+                catch_up.join().expect(sound),
             )
         });
         check_signals()?;
@@ -116,8 +140,16 @@ impl Step {
             end_to_end_s: run.latency.mean_us / 1e6,
             retries: run.troubles.retried,
             nodes_out_of_sync: survey.live().filter(is_out_of_sync).map(|node| node.listed.id).collect(),
+            throttled: run.troubles.throttled_ms as f64 / 1e3 / self.seconds / args.run.connections as f64,
         };
-        Ok(StepResult { run, evidence, has_filled_room: steering.is_cut_short.load(Relaxed) })
+        let measured_from = Instant::now() + args.run.warmup - Duration::from_secs_f64(watch.now());
+        Ok(StepResult {
+            run,
+            evidence,
+            has_filled_room: steering.is_cut_short.load(Relaxed),
+            measured_from,
+            catch_up,
+        })
     }
 }
 
@@ -153,6 +185,20 @@ impl StepWatch<'_> {
             due = self.now().max(asked + interval);
         }
         all
+    }
+
+    fn node_load(&self, node: &SurveyedNode, scrape: impl Fn() -> Option<Scrape>) -> Option<NodeLoad> {
+        let (scrapes, mut handshakes) = std::thread::scope(|scope| {
+            let handshakes = scope.spawn(|| self.readings(|| node.time_handshake()));
+            (self.readings(scrape), handshakes.join().expect("no watcher panics"))
+        });
+        handshakes.sort_by(|a, b| a.1.total_cmp(&b.1));
+        let loaded_s = handshakes.get(handshakes.len().saturating_sub(1) / 2).map_or(0.0, |median| median.1);
+        Some(NodeLoad {
+            idle_round_trip_s: node.round_trip_s.unwrap_or(0.0),
+            client_round_trip: RoundTrip { idle_s: node.handshake_s.unwrap_or(loaded_s), loaded_s },
+            ..metrics::load(node.listed.id, &scrapes)?
+        })
     }
 
     /// Returns the share of the step by which this thread has overslept. It also ends the step after a signal.

@@ -3,13 +3,17 @@
 use serde::{Deserialize, Serialize};
 
 use super::limit::{self, Evidence, Limit, LimitKind};
-use super::step::{LoadShape, StepResult};
+use super::load::{ClientSettings, LoadShape};
+use super::step::StepResult;
 use super::survey::SurveyedNode;
+use crate::cli::embedded::name_of;
 use crate::cpu::BenchHost;
 use crate::readback::TopicFacts;
 use crate::report::plot::micros;
 use crate::report::summary::warnings::{self, RunWarning, WarningKind};
-use crate::report::summary::{LatencyReport, RunSummary};
+use crate::report::summary::{LatencyReport, RunSummary, one};
+use crate::report::unlike::RunTraits;
+use crate::results::RecordFaults;
 use crate::units::{byte_rate, counted, grouped, size};
 
 /// A p99 needs so many batches.
@@ -24,6 +28,13 @@ pub struct Spread {
 }
 
 impl Spread {
+    fn of(values: impl Iterator<Item = f64>) -> Spread {
+        let mut all = Vec::from_iter(values);
+        all.sort_by(f64::total_cmp);
+        let last = all.len() - 1;
+        Spread { median: all[last / 2].midpoint(all[all.len() / 2]), min: all[0], max: all[last] }
+    }
+
     pub fn text(&self, format: fn(f64) -> String) -> String {
         let [median, min, max] = [self.median, self.min, self.max].map(format);
         if min == max { median } else { format!("{median} ({min} to {max})") }
@@ -42,6 +53,8 @@ pub struct RateFigures {
     pub rounds_client_limited: usize,
     pub records_per_s: Spread,
     pub batches: Spread,
+    /// The records that a batch had.
+    pub mean_batch: Option<f64>,
     pub p50_us: Spread,
     pub p99_us: Spread,
     pub p99_9_us: Spread,
@@ -53,24 +66,25 @@ pub struct RateFigures {
 impl RateFigures {
     pub fn of(rounds: &[StepResult]) -> Option<RateFigures> {
         let config = &rounds.first()?.run.config;
-        let spread = |figure: &dyn Fn(&RunSummary) -> f64| {
-            let mut all = Vec::from_iter(rounds.iter().map(|round| figure(&round.run)));
-            all.sort_by(f64::total_cmp);
-            let last = all.len() - 1;
-            Spread { median: all[last / 2].midpoint(all[all.len() / 2]), min: all[0], max: all[last] }
-        };
+        let spread =
+            |figure: &dyn Fn(&RunSummary) -> f64| Spread::of(rounds.iter().map(|round| figure(&round.run)));
         let of_acks =
             |figure: fn(&LatencyReport) -> f64| spread(&|run| run.ack_latency.as_ref().map_or(0.0, figure));
         let warned =
             |kind| rounds.iter().filter(|round| round.run.warnings.iter().any(|it| it.kind == kind)).count();
         Some(RateFigures {
             offered_per_s: config.rate,
-            shape: LoadShape { batch: config.batch, in_flight: config.in_flight },
+            shape: LoadShape {
+                batch: config.batch,
+                in_flight: config.in_flight,
+                producers: config.connections / config.partitions,
+            },
             rounds: rounds.len(),
             rounds_not_held: warned(WarningKind::RateNotHeld),
             rounds_client_limited: config.rate.map_or(0, |_| warned(WarningKind::ClientLimited)),
             records_per_s: spread(&|run| run.throughput.records_per_s),
-            batches: of_acks(|acks| acks.count as f64),
+            batches: spread(&|run| run.answered_requests as f64),
+            mean_batch: Some(spread(&RunSummary::mean_batch).median),
             p50_us: spread(&|run| run.latency.p50_us),
             p99_us: spread(&|run| run.latency.p99_us),
             p99_9_us: spread(&|run| run.latency.p99_9_us),
@@ -89,12 +103,54 @@ impl RateFigures {
     }
 }
 
+/// The middle rate once more, beside a reader that catches up.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct CatchUpFigures {
+    pub backlog_records: Spread,
+    pub read_records_per_s: Spread,
+    /// The figures of the other consumers meanwhile.
+    pub beside: RateFigures,
+    pub failure: Option<String>,
+}
+
+impl CatchUpFigures {
+    pub fn of(rounds: &[StepResult]) -> Option<CatchUpFigures> {
+        let passes = || rounds.iter().flat_map(|round| &round.catch_up);
+        passes().next()?;
+        Some(CatchUpFigures {
+            backlog_records: Spread::of(passes().map(|it| it.backlog_records as f64)),
+            read_records_per_s: Spread::of(passes().map(|it| it.records as f64 / it.seconds.max(1e-9))),
+            beside: RateFigures::of(rounds)?,
+            failure: passes().find_map(|it| it.failure.clone()),
+        })
+    }
+}
+
+/// One second of a step, or less at the step's end.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct RatePoint {
+    /// When the second ended, counting from the command's start.
+    pub at_s: f64,
+    pub records_per_s: f64,
+    pub offered_per_s: Option<f64>,
+    /// Whether the step belongs to the search for the best load.
+    pub is_search: bool,
+}
+
+impl RatePoint {
+    pub fn is_top(&self) -> bool {
+        !self.is_search && self.offered_per_s.is_none()
+    }
+}
+
 /// What all steps add up to, with the search and the warm-ups.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct StepTotals {
     pub acknowledged_records: u64,
-    /// Acknowledged records that no consumer received.
-    pub missing_records: u64,
+    #[serde(flatten)]
+    pub faults: RecordFaults,
+    #[serde(default)]
+    pub throttled_answers: u64,
     pub retried_requests: u64,
     pub unanswered_requests: u64,
     pub steps_cut_short: usize,
@@ -103,6 +159,8 @@ pub struct StepTotals {
 #[derive(Serialize, Deserialize)]
 pub struct ClusterSummary {
     pub tool: String,
+    #[serde(default = "one")]
+    pub method: usize,
     pub label: Option<String>,
     pub started_unix_ms: u64,
     pub command: String,
@@ -111,13 +169,21 @@ pub struct ClusterSummary {
     pub topic: TopicFacts,
     pub partitions: usize,
     pub record_bytes: usize,
+    #[serde(default)]
+    pub clients: ClientSettings,
     pub top: RateFigures,
+    /// Whether the load generator was the limit, so that the cluster takes at least the top rate.
+    #[serde(default)]
+    pub top_is_lower_bound: bool,
     /// `None` for a broker other than Highwater.
     pub limit: Option<Limit>,
     pub load: Evidence,
     pub ladder: Vec<RateFigures>,
     /// The loads that were tried for the top rate.
     pub search: Vec<RateFigures>,
+    pub catch_up: Option<CatchUpFigures>,
+    #[serde(default)]
+    pub timeline: Vec<RatePoint>,
     pub totals: StepTotals,
     pub failure: Option<String>,
     pub warnings: Vec<RunWarning>,
@@ -151,7 +217,7 @@ impl ClusterSummary {
             )
         });
         let top = self.top.records_per_s;
-        let unsteady = (top.min < 0.8 * top.max).then(|| {
+        let unsteady = (top.min < 0.8 * top.max || has_fallen(&self.timeline)).then(|| {
             "The top rate varied by over a fifth. Look for other work on the hosts, and for burst credits"
                 .to_owned()
         });
@@ -159,10 +225,16 @@ impl ClusterSummary {
             .filter(|it| self.limit.is_none() && it.kind != LimitKind::NotKnown);
         let own_limit =
             own_limit.map(|it| format!("The top rate was limited by {}. {}", it.name, it.evidence));
+        let catch_up_failure = self.catch_up.as_ref().and_then(|it| it.failure.as_ref());
         let own = warnings::those_with_text([
             (WarningKind::OtherRun, other_runs),
             (WarningKind::NoMetrics, lack_of_metrics),
             (WarningKind::Errors, errors),
+            (
+                WarningKind::Errors,
+                catch_up_failure.map(|why| format!("The reader that caught up has stopped: {why}")),
+            ),
+            (WarningKind::Throttled, warnings::throttled(self.totals.throttled_answers)),
             (WarningKind::DiskRoom, cut_short),
             (WarningKind::ClientLimited, own_limit),
             (WarningKind::Unsteady, unsteady),
@@ -170,7 +242,7 @@ impl ClusterSummary {
                 WarningKind::RateNotHeld,
                 at_rates(
                     |it| it.rounds_not_held > 0,
-                    "a round did not hold the rate, so its latencies are those of a growing queue",
+                    "a round did not hold the rate, because of a stall or a growing queue",
                 ),
             ),
             (
@@ -202,31 +274,78 @@ impl ClusterSummary {
     /// What a reader must know before any figure.
     pub fn cautions(&self) -> Vec<String> {
         let failure = self.failure.iter().map(|why| format!("The run did not end well: {why}"));
-        failure.chain(self.warnings.iter().map(|warning| warning.text.clone())).collect()
+        let faults = (self.totals.faults.total() > 0).then(|| self.arrivals());
+        faults
+            .into_iter()
+            .chain(failure)
+            .chain(self.warnings.iter().map(|warning| warning.text.clone()))
+            .collect()
     }
 
     pub fn top_bytes(&self) -> String {
         byte_rate(self.top.records_per_s.median * self.record_bytes as f64)
     }
 
+    pub fn at_least(&self) -> &'static str {
+        if self.top_is_lower_bound { "at least " } else { "" }
+    }
+
     pub fn arrivals(&self) -> String {
-        let all = grouped(self.totals.acknowledged_records as f64);
-        match self.totals.missing_records {
-            0 if self.failure.is_some() => {
-                format!("{all} acknowledged records arrived, not counting an unfinished step")
-            }
-            0 => format!("all {all} acknowledged records arrived"),
-            missing => format!("{} of {all} acknowledged records did NOT arrive", grouped(missing as f64)),
+        let StepTotals { acknowledged_records, faults, .. } = self.totals;
+        match self.method {
+            1 if faults.total() == 0 => "they were counted, and not checked".to_owned(),
+            _ => faults.verdict(acknowledged_records, self.failure.is_none()),
         }
     }
 
+    pub fn load_line(&self) -> String {
+        self.clients.line(self.top.shape)
+    }
+
+    pub fn catch_up_line(&self) -> Option<String> {
+        let CatchUpFigures { backlog_records, read_records_per_s, beside, .. } = self.catch_up.as_ref()?;
+        let alone = self.ladder.iter().find(|rate| rate.offered_per_s == beside.offered_per_s)?;
+        Some(format!(
+            "A reader that began {} behind read {} records/s ({}) beside a load of {}. The others had a p99 of {}, and of {} without it",
+            size((backlog_records.median * self.record_bytes as f64) as u64),
+            grouped(read_records_per_s.median),
+            byte_rate(read_records_per_s.median * self.record_bytes as f64),
+            beside.offered(),
+            micros(beside.p99_us.median),
+            micros(alone.p99_us.median)
+        ))
+    }
+
+    pub fn traits(&self) -> RunTraits {
+        let LoadShape { batch, in_flight, producers } = self.top.shape;
+        let mut traits = vec![
+            ("their method of measuring", self.method.to_string()),
+            ("nodes", self.nodes.iter().filter(|node| !node.listed.is_down).count().to_string()),
+            ("partitions", self.partitions.to_string()),
+            ("the topic", self.topic.line()),
+            ("the records' size", size(self.record_bytes as u64)),
+            ("the largest batch", batch.to_string()),
+            ("requests in flight", in_flight.to_string()),
+            ("producers of a partition", producers.to_string()),
+            ("consumers of a partition", self.clients.readers.to_string()),
+            ("idempotence", self.clients.idempotent.to_string()),
+            ("what latency counts from", name_of(&self.clients.latency_from)),
+            ("the load generator's host", self.host.line()),
+        ];
+        traits.extend(self.clients.shaping.traits());
+        traits
+    }
+
     pub fn text(&self) -> String {
-        let mut lines = vec![String::new()];
-        lines.extend(self.cautions().iter().map(|line| format!("warning     {line}")));
+        let mut lines = vec![String::new(), format!("records     {}", self.arrivals())];
+        let cautions = self.cautions().into_iter().skip(usize::from(self.totals.faults.total() > 0));
+        lines.extend(cautions.map(|line| format!("warning     {line}")));
         lines.push(format!("cluster     {}", self.title()));
         lines.push(format!("topic       {}", self.topic.line()));
+        lines.push(format!("load        {} This is method {}.", self.load_line(), self.method));
         lines.push(format!(
-            "top rate    {} records/s   {}",
+            "top rate    {}{} records/s   {}",
+            self.at_least(),
             self.top.records_per_s.text(grouped),
             self.top_bytes()
         ));
@@ -235,17 +354,45 @@ impl ClusterSummary {
                 .iter()
                 .map(|limit| format!("limit       {}\n            {}", limit.name, limit.evidence)),
         );
-        lines.push("end to end    records/s     held        p50   p99".to_owned());
+        lines.push("end to end    records/s     held   batch        p50   p99".to_owned());
         for rate in &self.ladder {
             lines.push(format!(
-                "{:>23} {:>8} {:>10}   {}",
+                "{:>23} {:>8} {:>7.0} {:>10}   {}",
                 rate.offered(),
                 rate.held(),
+                rate.mean_batch.unwrap_or_default(),
                 micros(rate.p50_us.median),
                 rate.p99_us.text(micros)
             ));
         }
-        lines.push(format!("records     {}", self.arrivals()));
+        lines.extend(self.catch_up_line().map(|line| format!("catch-up    {line}")));
         lines.join("\n")
+    }
+}
+
+/// Returns whether the top rate was a fifth lower in the last third of its time than in the first.
+fn has_fallen(timeline: &[RatePoint]) -> bool {
+    let top = Vec::from_iter(timeline.iter().filter(|it| it.is_top()).map(|it| it.records_per_s));
+    let third = top.len() / 3;
+    third >= 2 && top[top.len() - third..].iter().sum::<f64>() < 0.8 * top[..third].iter().sum::<f64>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_burst_credit_is_seen_within_one_round() {
+        let fallen = |rates: [f64; 6], offered_per_s| {
+            has_fallen(&rates.map(|records_per_s| RatePoint {
+                at_s: 0.0,
+                records_per_s,
+                offered_per_s,
+                is_search: false,
+            }))
+        };
+        assert!(fallen([9.0, 9.0, 9.0, 9.0, 3.0, 3.0], None));
+        assert!(!fallen([9.0, 8.0, 3.0, 9.0, 8.0, 9.0], None));
+        assert!(!fallen([9.0, 9.0, 9.0, 9.0, 3.0, 3.0], Some(3.0)));
     }
 }

@@ -1,6 +1,7 @@
 //! Finds the cluster's nodes, their disks and their admin ports, before any load.
 
 use std::collections::BTreeMap;
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -15,11 +16,13 @@ use crate::kafka::client::SetupClient;
 use crate::kafka::describe::{self, DiskUse, ListedCluster, ListedNode, SettingsOf};
 use crate::parallel::in_parallel;
 use crate::report::note;
+use crate::socket::resolve;
 use crate::units::named;
 use crate::waiting::check_signals;
 
 const KAFKA_PORT: i32 = 9092;
 const ADMIN_PORT: i32 = 9094;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a cluster may take to notice that a node is dead.
 const FENCING_TIME_MAX: Duration = Duration::from_secs(30);
@@ -37,6 +40,8 @@ pub struct SurveyedNode {
     pub io: Option<String>,
     /// The longest round trip to another node, without load.
     pub round_trip_s: Option<f64>,
+    /// The time of a TCP handshake from the load generator, without load.
+    pub handshake_s: Option<f64>,
     pub settings: BTreeMap<String, String>,
     #[serde(skip)]
     pub admin: Option<AdminArgs>,
@@ -54,10 +59,19 @@ impl SurveyedNode {
         SetupClient::connect(&[self.address()], CLIENT_ID, TIMEOUT)
     }
 
+    /// Kernels answer a handshake, so its time is that of the network alone.
+    pub fn time_handshake(&self) -> Option<f64> {
+        let address = resolve(&self.address()).ok()?;
+        let began = Instant::now();
+        let _open = TcpStream::connect_timeout(&address, HANDSHAKE_TIMEOUT).ok()?;
+        Some(began.elapsed().as_secs_f64())
+    }
+
     fn of(listed: &ListedNode) -> Result<SurveyedNode> {
         let mut node = SurveyedNode { listed: listed.clone(), ..SurveyedNode::default() };
         if !listed.is_down {
             let mut client = node.connect().with_context(|| format!("node {} does not answer", listed.id))?;
+            node.handshake_s = node.time_handshake();
             node.disk = describe::disk(&mut client, CLIENT_ID, 0).ok();
             node.settings =
                 describe::settings(&mut client, SettingsOf::Broker, &listed.broker_id.to_string())
@@ -128,7 +142,7 @@ impl Survey {
             true => host.clone(),
             false => format!("{host}:{KAFKA_PORT}"),
         };
-        let (cluster, nodes) = reach_nodes(&Vec::from_iter(args.brokers.iter().map(with_port)))?;
+        let (cluster, nodes) = reach_nodes(&Vec::from_iter(args.bootstrap.brokers.iter().map(with_port)))?;
         let mut survey = Survey { is_highwater: cluster.is_highwater, nodes, lack_of_metrics: None };
         ensure!(survey.live().count() > 0, "no node of the cluster serves clients yet");
         if survey.is_highwater {

@@ -8,12 +8,15 @@ use kafka_protocol::messages::{DeleteTopicsRequest, MetadataRequest};
 use kafka_protocol::protocol::Request as _;
 
 use super::CLIENT_ID;
+use super::load::ClusterLoad;
 use super::survey::{Survey, SurveyedNode};
 use crate::cli::ClusterArgs;
 use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, METADATA, SetupClient, check, topic_name};
 use crate::kafka::describe::{self, DiskUse};
+use crate::kafka::values::KeySpace;
 use crate::parallel::in_parallel;
 use crate::report::note;
+use crate::run::CONNECTIONS_MAX;
 use crate::units::{size, unix_ms};
 use crate::waiting::until;
 
@@ -41,22 +44,38 @@ pub struct OwnTopic {
     /// What the topic may take on each node.
     pub room_bytes: u64,
     pub retained_bytes: u64,
+    /// How far behind the reader that catches up begins, in each partition.
+    pub backlog_bytes: Option<u64>,
     percent_max: u8,
     may_exist: bool,
 }
 
 impl OwnTopic {
-    pub fn plan(args: &ClusterArgs, survey: &Survey, batch_bytes_max: usize) -> Result<OwnTopic> {
+    pub fn plan(args: &ClusterArgs, survey: &Survey, load: &ClusterLoad) -> Result<OwnTopic> {
         let nodes = survey.live().count();
         let shards: usize = survey.live().map(|node| node.shards.unwrap_or(USUAL_SHARDS)).sum();
         let partitions =
             args.partitions.map_or((PARTITIONS_PER_SHARD * shards).clamp(1, PARTITIONS_MAX), usize::from);
         let replicas = args.replication.map_or(nodes.min(3), usize::from);
         let parts = ROOM_PER_RETAINED * (partitions * replicas).div_ceil(nodes) as u64;
-        let needed =
-            parts * RETAINED_BYTES_MIN.max(8 * args.record_size as u64 * u64::from(args.batch.unwrap_or(1)));
+        args.content.keys.map(|count| KeySpace::new(count as u64, partitions)).transpose()?;
+        ensure!(
+            partitions * usize::from(args.producers.unwrap_or(1).max(args.readers.into())) <= CONNECTIONS_MAX,
+            "{partitions} partitions would need over {CONNECTIONS_MAX} connections: lower --producers or --readers"
+        );
+        let backlog_bytes = args.catch_up.map(|bytes| bytes.div_ceil(partitions) as u64);
+        // Retention must stay behind the reader that catches up, and behind a consumer that producers are ahead of.
+        let retained_bytes_min =
+            RETAINED_BYTES_MIN.max(3 * load.in_flight_bytes_min()).max(2 * backlog_bytes.unwrap_or(0));
+        let needed = parts.saturating_mul(retained_bytes_min);
+        let batch_bytes_max = load.batch_bytes_max() + (1 << 20);
+        let lower = if args.catch_up.is_some() { "--catch-up" } else { "--partitions" };
         let mut room = args.disk_bytes.map_or(u64::MAX, |bytes| bytes as u64);
-        ensure!(room >= needed, "--disk-bytes must be at least {} for {partitions} partitions", size(needed));
+        ensure!(
+            room >= needed,
+            "the topic needs {} on a node: raise --disk-bytes, or lower {lower}",
+            size(needed)
+        );
         for SurveyedNode { listed, disk, floor_bytes, .. } in survey.live() {
             let Some(disk) = disk else {
                 ensure!(
@@ -69,7 +88,7 @@ impl OwnTopic {
             room = room.min(room_bytes(*disk, *floor_bytes, args.disk_percent));
             ensure!(
                 room >= needed,
-                "node {} has {} of {} free, which leaves the topic {} where it needs {}: make room, lower --partitions, \
+                "node {} has {} of {} free, which leaves the topic {} where it needs {}: make room, lower {lower}, \
                  or raise --disk-percent from {}",
                 listed.id,
                 size(disk.free_bytes),
@@ -79,14 +98,16 @@ impl OwnTopic {
                 args.disk_percent
             );
         }
-        let retained_bytes = (room / parts).min(RETAINED_BYTES_MAX);
+        let retained_bytes = (room / parts).min(RETAINED_BYTES_MAX.max(retained_bytes_min));
         let bounds = [
             ("cleanup.policy", "delete".to_owned()),
             ("retention.bytes", retained_bytes.to_string()),
-            ("segment.bytes", (retained_bytes / 2).to_string()),
+            ("segment.bytes", (retained_bytes.min(RETAINED_BYTES_MAX) / 2).to_string()),
         ];
         let usual = [("min.insync.replicas", replicas.min(2)), ("max.message.bytes", batch_bytes_max)];
         let mut configs = BTreeMap::from(usual.map(|(key, value)| (key.to_owned(), value.to_string())));
+        // A broker may compress by default, and the consumers cannot check compressed records.
+        configs.insert("compression.type".to_owned(), "producer".to_owned());
         configs.extend(args.topic_config.iter().cloned());
         for (key, value) in bounds {
             ensure!(
@@ -107,6 +128,7 @@ impl OwnTopic {
             },
             room_bytes: room,
             retained_bytes,
+            backlog_bytes,
             percent_max: args.disk_percent,
             may_exist: false,
         })

@@ -124,6 +124,7 @@ fn config_of(args: &EmbeddedArgs, cluster: &BenchCluster, partitions: usize) -> 
         warmup_s: args.warmup.as_secs_f64(),
         duration_s: Some(args.duration.as_secs_f64()),
         records: None,
+        shaping: Default::default(),
         groups: None,
     }
 }

@@ -115,7 +115,6 @@ impl LatencyTally {
             arrivals: None,
             points: self.seconds.iter().enumerate().map(point).collect(),
             acked: records,
-            received: None,
             troubles: TroubleCounts::default(),
             cpu: None,
             failure: None,

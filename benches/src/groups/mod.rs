@@ -126,7 +126,7 @@ type GroupWorkerThreads = Vec<JoinHandle<Result<MemberDisruptions, LoadWireError
 pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
     check(args)?;
     let directory = LeaderDirectory {
-        brokers: args.brokers.clone(),
+        brokers: args.bootstrap.brokers.clone(),
         client_id: CLIENT_ID.into(),
         topic: args.topic.clone(),
     };
@@ -147,7 +147,7 @@ pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
     let versions = GroupApiVersions::agreed(&directory.connect()?)?;
     let commit_version = versions.0[&ApiKey::OffsetCommit];
     let setup = Arc::new(GroupRunSetup {
-        brokers: args.brokers.iter().map(|broker| resolve(broker)).collect::<Result<_>>()?,
+        brokers: args.bootstrap.brokers.iter().map(|broker| resolve(broker)).collect::<Result<_>>()?,
         versions,
         topic: args.topic.clone(),
         partitions: wanted,

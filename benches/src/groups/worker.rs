@@ -363,9 +363,9 @@ impl GroupWorker {
             && member.can_commit(now)
         {
             if member.commit.is_none()
-                && let Some(due_ns) = load.source.next_due(index, now)
+                && let Some(due) = load.source.next_due(index, now)
             {
-                let ticket = RequestTicket::new(0, due_ns, now);
+                let ticket = RequestTicket::new(0, due.due_ns, now);
                 load.recorder.on_sent(&ticket, member.free_since_ns, now);
                 member.commit = Some(ticket);
             }

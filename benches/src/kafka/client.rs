@@ -24,6 +24,7 @@ use kafka_protocol::protocol::{
 };
 
 use super::{ErrorAction, error_name, judge};
+use crate::parallel::in_parallel;
 use crate::socket::{BrokerSocket, resolve, resolve_all};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -81,11 +82,10 @@ impl SetupClient {
 
     pub fn open(address: SocketAddr, client_id: &str, timeout: Duration) -> Result<SetupClient> {
         let stream = BrokerSocket::connect(address, timeout)?;
-        stream.tcp.set_read_timeout(Some(timeout))?;
-        stream.tcp.set_write_timeout(Some(timeout))?;
         let client_id = StrBytes::from_string(client_id.to_owned());
         let mut client =
-            SetupClient { stream, address, client_id, next_correlation: 0, versions: BTreeMap::new() };
+            SetupClient { stream, address, client_id, next_correlation: 0, versions: BTreeMap::new() }
+                .with_timeout(timeout)?;
         // Every broker supports version 0.
         let answer = client.call(&ApiVersionsRequest::default(), 0)?;
         check(answer.error_code, "ApiVersions")?;
@@ -112,6 +112,16 @@ impl SetupClient {
         Ok(version)
     }
 
+    pub fn with_timeout(self, timeout: Duration) -> Result<SetupClient> {
+        self.stream.tcp.set_read_timeout(Some(timeout))?;
+        self.stream.tcp.set_write_timeout(Some(timeout))?;
+        Ok(self)
+    }
+
+    pub fn into_stream(self) -> BrokerSocket {
+        self.stream
+    }
+
     pub fn offers(&self, api_key: i16) -> bool {
         self.versions.contains_key(&api_key)
     }
@@ -133,6 +143,9 @@ impl SetupClient {
         self.stream.read_exact(&mut prefix).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
                 anyhow!("the broker at {} closed the connection; it may need --tls or --user", self.address)
+            }
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+                anyhow!("the broker at {} did not answer in time", self.address)
             }
             _ => error.into(),
         })?;
@@ -289,9 +302,7 @@ impl LeaderDirectory {
         if self.brokers.len() > 1
             && let Ok(client) = SetupClient::connect(&self.brokers, &self.client_id, LOOKUP_TIMEOUT)
         {
-            client.stream.tcp.set_read_timeout(Some(CALL_TIMEOUT))?;
-            client.stream.tcp.set_write_timeout(Some(CALL_TIMEOUT))?;
-            return Ok(client);
+            return client.with_timeout(CALL_TIMEOUT);
         }
         SetupClient::connect(&self.brokers, &self.client_id, CALL_TIMEOUT)
     }
@@ -407,11 +418,14 @@ impl LeaderDirectory {
             LogEdge::Start => -2,
             LogEdge::End => -1,
         };
+        let of_leader = |(leader, partitions): (SocketAddr, Vec<i32>)| {
+            SetupClient::open(leader, &self.client_id, CALL_TIMEOUT)
+                .with_context(|| format!("the leader at {leader} does not answer"))?
+                .offsets(&self.topic, &partitions, timestamp)
+        };
         let mut offsets = BTreeMap::new();
-        for (leader, partitions) in by_leader {
-            let mut client = SetupClient::open(leader, &self.client_id, CALL_TIMEOUT)
-                .with_context(|| format!("the leader at {leader} does not answer"))?;
-            offsets.extend(client.offsets(&self.topic, &partitions, timestamp)?);
+        for some in in_parallel(by_leader, of_leader) {
+            offsets.extend(some?);
         }
         if let Some(missing) = leaders.keys().find(|partition| !offsets.contains_key(partition)) {
             bail!("ListOffsets was answered without partition {missing}");

@@ -7,6 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use super::audit::RunAudit;
 use super::client::LeaderDirectory;
 use super::{ErrorAction, ResponseCursor, batch, judge, whole_frame};
 use crate::load::{
@@ -15,8 +16,9 @@ use crate::load::{
 
 pub const API_KEY: i16 = 1;
 pub const VERSIONS: (i16, i16) = (4, 11);
+const OFFSET_OUT_OF_RANGE: i16 = 1;
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct FetchSpec {
     pub version: i16,
     pub client_id: String,
@@ -26,9 +28,9 @@ pub struct FetchSpec {
     /// Limit for the whole answer, in bytes.
     pub max_bytes: i32,
     pub partition_max_bytes: i32,
-    /// The id of this benchmark run, if the run measures end-to-end latency. Only batches that carry this id then count
-    /// towards throughput and latency. With `None`, all batches count towards throughput.
-    pub stamp_run_id: Option<u64>,
+    /// The audit of an end-to-end run, and which of a partition's readers this is. Only the run's own records count
+    /// then. With `None`, all batches count towards throughput, and none is checked.
+    pub audit: Option<(Arc<RunAudit>, usize)>,
 }
 
 /// The offset from which a partition is read next, and the offset at which reading ends.
@@ -147,7 +149,7 @@ impl FetchWire {
                     continue;
                 }
                 let position = self.positions.iter_mut().find(|position| position.partition == partition)?;
-                let (some_records, some_bytes) = advance(position, log, self.spec.stamp_run_id, arrivals);
+                let (some_records, some_bytes) = advance(position, log, &self.spec, arrivals);
                 records += some_records;
                 bytes += some_bytes;
             }
@@ -161,7 +163,7 @@ impl FetchWire {
 fn advance(
     position: &mut ConsumeRange,
     log: &[u8],
-    run_id: Option<u64>,
+    spec: &FetchSpec,
     arrivals: &mut Vec<BatchArrival>,
 ) -> (u64, u64) {
     let (mut records, mut bytes) = (0, 0);
@@ -170,21 +172,14 @@ fn advance(
         if seen.last_offset < position.next_offset {
             continue;
         }
-        let missed = u64::try_from(position.next_offset - seen.base_offset).unwrap_or(0);
-        let fresh = seen.records.saturating_sub(missed);
+        let skipped = u64::try_from(position.next_offset.saturating_sub(seen.base_offset)).unwrap_or(0);
         position.next_offset = seen.last_offset.saturating_add(1);
-        match (run_id, seen.stamp) {
-            (None, _) => {}
-            (Some(own), Some((id, due_ns))) if own == id => {
-                arrivals.push(BatchArrival { due_ns, records: fresh, is_foreign: false });
-            }
-            (Some(_), _) => {
-                arrivals.push(BatchArrival { due_ns: 0, records: fresh, is_foreign: true });
-                continue;
-            }
-        }
-        records += fresh;
-        bytes += seen.bytes as u64;
+        let own = match &spec.audit {
+            Some((audit, reader)) => audit.of(position.partition).on_batch(*reader, &seen, skipped, arrivals),
+            None => seen.records.saturating_sub(skipped),
+        };
+        records += own;
+        bytes += if own > 0 { seen.bytes.len() as u64 } else { 0 };
     }
     (records, bytes)
 }
@@ -222,9 +217,25 @@ impl LoadWire for FetchWire {
             .ok_or(LoadWireError::Malformed("a fetch answer is cut or inconsistent"))?;
         if let ReplyStatus::Refused { code } = answer {
             // The same fetch would be refused for ever.
-            return Err(LoadWireError::Stopped(format!("a fetch was refused: {}", super::error_name(code))));
+            let why = match code {
+                OFFSET_OUT_OF_RANGE => ". Retention has overtaken the consumer, or the log was truncated",
+                _ => "",
+            };
+            return Err(LoadWireError::Stopped(format!(
+                "a fetch was refused: {}{why}",
+                super::error_name(code)
+            )));
         }
         Ok(Some(ParsedReply { consumed: total, records, bytes, answer }))
+    }
+
+    fn throttle_ms(&self, answer: &[u8]) -> i32 {
+        ResponseCursor::new(&answer[8..]).i32().unwrap_or(0)
+    }
+
+    fn has_read_all(&self) -> bool {
+        let Some((audit, reader)) = &self.spec.audit else { return true };
+        self.positions.iter().all(|position| audit.of(position.partition).is_read_by(*reader))
     }
 
     fn locate(&mut self) -> io::Result<SocketAddr> {
@@ -240,13 +251,12 @@ impl LoadWire for FetchWire {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kafka::batch::BatchTemplateSpec;
     use bytes::{Buf, Bytes, BytesMut};
     use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
     use kafka_protocol::messages::{FetchRequest, FetchResponse, RequestHeader, ResponseHeader, TopicName};
     use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
 
-    fn wire(version: i16, end_offset: i64, stamp_run_id: Option<u64>) -> FetchWire {
+    fn wire(version: i16, end_offset: i64, run_id: Option<u64>) -> FetchWire {
         let spec = FetchSpec {
             version,
             client_id: "test".into(),
@@ -255,7 +265,7 @@ mod tests {
             min_bytes: 1,
             max_bytes: 1 << 20,
             partition_max_bytes: 1 << 19,
-            stamp_run_id,
+            audit: run_id.map(|id| (Arc::new(RunAudit::new(id, [0, 1], 1)), 0)),
         };
         let position = |partition| ConsumeRange { partition, next_offset: 2, end_offset };
         FetchWire::new(LeaderDirectory::for_tests(), spec, vec![position(0), position(1)])
@@ -278,14 +288,7 @@ mod tests {
     }
 
     fn log() -> Bytes {
-        let spec = BatchTemplateSpec {
-            records: 5,
-            value_bytes: 64,
-            timestamp_ms: 5,
-            producer_id: -1,
-            producer_epoch: -1,
-        };
-        batch::build(&spec).bytes.into()
+        batch::random(5, 64, 5).into()
     }
 
     #[test]

@@ -1,11 +1,14 @@
 //! The benchmark client's implementation of the Kafka protocol. Setup and lookup requests use the `kafka_protocol`
 //! crate. Produce and Fetch have dedicated encoders and decoders, because these requests are the measured load.
 
+pub mod audit;
 pub mod batch;
 pub mod client;
 pub mod describe;
 pub mod fetch;
 pub mod produce;
+pub mod stamp;
+pub mod values;
 
 use kafka_protocol::ResponseError;
 
@@ -78,6 +81,10 @@ impl<'a> ResponseCursor<'a> {
 
     pub fn i32(&mut self) -> Option<i32> {
         Some(i32::from_be_bytes(self.take(4)?.try_into().expect("four bytes")))
+    }
+
+    pub fn i64(&mut self) -> Option<i64> {
+        Some(i64::from_be_bytes(self.take(8)?.try_into().expect("eight bytes")))
     }
 
     /// Reads a string in the classic encoding: two bytes of length, then the text. A null

@@ -1,34 +1,33 @@
 //! Encodes Produce requests of versions 3 to 8, which have the same layout.
 //!
-//! Each request has two parts:
-//! - The small *head* is encoded once per partition. Each send patches the correlation id, base sequence number,
-//!   scheduled send time and checksum in place.
-//! - The *tail* holds the remaining record bytes, which are the same for all requests and partitions.
+//! A record's content follows from its number, so a retry encodes its request again, and no sent bytes are kept.
 
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 
-use super::batch::{
-    self, ATTRIBUTES_AT, BatchTemplateSpec, CRC_AT, HEADER_BYTES, SEQUENCE_AT, STAMP_BYTES, TailChecksum,
-};
+use super::audit::RunAudit;
+use super::batch::{BatchOrigin, BatchWriter};
 use super::client::LeaderDirectory;
+use super::stamp::{RecordStamp, STAMP_BYTES};
+use super::values::{KeySpace, ValuePool};
 use super::{ErrorAction, ResponseCursor, judge, whole_frame};
 use crate::load::{
-    BatchArrival, LoadWire, LoadWireError, ParsedReply, ReplyStatus, RequestBuffer, RequestTicket,
+    BatchArrival, DueRecords, LoadWire, LoadWireError, ParsedReply, ReplyStatus, RequestBuffer, RequestTicket,
 };
 
 pub const API_KEY: i16 = 0;
 /// Lowest and highest version of Produce requests that this module encodes.
 pub const VERSIONS: (i16, i16) = (3, 8);
 
-/// The version of requests for several partitions. In its answers, [`AFTER_CODE_BYTES`] follow each error code.
+/// The version of requests for several partitions. In its answers, [`AFTER_OFFSET_BYTES`] follow each base offset.
 pub const SPANNING_VERSION: i16 = 7;
 
-const AFTER_CODE_BYTES: usize = 24;
-const CORRELATION_AT: usize = 8;
+const AFTER_OFFSET_BYTES: usize = 16;
+const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 
-/// What one connection produces.
+/// The fields of a request that do not depend on its records.
 #[derive(Clone, Debug)]
 pub struct ProduceSpec {
     pub version: i16,
@@ -36,76 +35,53 @@ pub struct ProduceSpec {
     pub topic: String,
     pub acks: i16,
     pub timeout_ms: i32,
-    pub batch: BatchTemplateSpec,
-    /// The id of this benchmark run, if the run measures end-to-end latency. Each batch then carries this id and the
-    /// batch's scheduled send time.
-    pub stamp_run_id: Option<u64>,
 }
 
-/// The encoded batch of a [`ProduceSpec`], built once for all connections.
-#[derive(Clone)]
-pub struct ProducePayload {
-    batch_head: Arc<[u8]>,
-    tail: Arc<[u8]>,
-    checksum: TailChecksum,
-    stamp_at: Option<usize>,
-}
+impl ProduceSpec {
+    /// Appends a request for `count` partitions. `partitions` appends each with [`put_partition`].
+    fn put_request(
+        &self,
+        out: &mut Vec<u8>,
+        correlation: i32,
+        count: usize,
+        partitions: impl FnOnce(&mut Vec<u8>),
+    ) {
+        put_sized(out, |out| {
+            out.extend_from_slice(&API_KEY.to_be_bytes());
+            out.extend_from_slice(&self.version.to_be_bytes());
+            out.extend_from_slice(&correlation.to_be_bytes());
+            put_string(out, &self.client_id);
+            out.extend_from_slice(&(-1i16).to_be_bytes());
+            out.extend_from_slice(&self.acks.to_be_bytes());
+            out.extend_from_slice(&self.timeout_ms.to_be_bytes());
+            out.extend_from_slice(&1i32.to_be_bytes());
+            put_string(out, &self.topic);
+            out.extend_from_slice(&(count as i32).to_be_bytes());
+            partitions(out);
+        });
+    }
 
-impl ProducePayload {
-    pub fn new(spec: &ProduceSpec) -> ProducePayload {
-        let built = batch::build(&spec.batch);
-        let mut bytes = built.bytes;
-        let mut head_bytes = HEADER_BYTES;
-        let mut stamp_at = None;
-        if let Some(run_id) = spec.stamp_run_id {
-            assert!(spec.batch.value_bytes >= STAMP_BYTES, "the value has no room for a stamp");
-            bytes[built.first_value_at..built.first_value_at + 8].copy_from_slice(&run_id.to_be_bytes());
-            stamp_at = Some(built.first_value_at + 8);
-            head_bytes = built.first_value_at + STAMP_BYTES;
-        }
-        let tail = bytes.split_off(head_bytes);
-        ProducePayload {
-            batch_head: bytes.into(),
-            checksum: TailChecksum::new(&tail),
-            tail: tail.into(),
-            stamp_at,
-        }
+    /// Encodes one whole request with the correlation id 0.
+    pub fn request(&self, partition: i32, batch: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put_request(&mut out, 0, 1, |out| {
+            put_partition(out, partition, |out| out.extend_from_slice(batch))
+        });
+        out
     }
 }
 
-/// The first part of an encoded Produce request to one partition, up to and including the batch fields that vary
-/// between requests. The remaining bytes never change, and are shared through [`ProducePayload`].
-struct ProduceHead {
-    partition: i32,
-    head: Vec<u8>,
-    /// Where the batch begins in `head`.
-    batch_at: usize,
-    next_sequence: i32,
+fn put_partition(out: &mut Vec<u8>, partition: i32, batch: impl FnOnce(&mut Vec<u8>)) {
+    out.extend_from_slice(&partition.to_be_bytes());
+    put_sized(out, batch);
 }
 
-impl ProduceHead {
-    fn new(spec: &ProduceSpec, payload: &ProducePayload, partition: i32) -> ProduceHead {
-        let batch_bytes = payload.batch_head.len() + payload.tail.len();
-        let mut head = Vec::with_capacity(128 + payload.batch_head.len());
-        head.extend_from_slice(&0i32.to_be_bytes());
-        head.extend_from_slice(&API_KEY.to_be_bytes());
-        head.extend_from_slice(&spec.version.to_be_bytes());
-        head.extend_from_slice(&0i32.to_be_bytes());
-        put_string(&mut head, &spec.client_id);
-        head.extend_from_slice(&(-1i16).to_be_bytes());
-        head.extend_from_slice(&spec.acks.to_be_bytes());
-        head.extend_from_slice(&spec.timeout_ms.to_be_bytes());
-        head.extend_from_slice(&1i32.to_be_bytes());
-        put_string(&mut head, &spec.topic);
-        head.extend_from_slice(&1i32.to_be_bytes());
-        head.extend_from_slice(&partition.to_be_bytes());
-        head.extend_from_slice(&(batch_bytes as i32).to_be_bytes());
-        let batch_at = head.len();
-        head.extend_from_slice(&payload.batch_head);
-        let length = (head.len() + payload.tail.len() - 4) as i32;
-        head[..4].copy_from_slice(&length.to_be_bytes());
-        ProduceHead { partition, head, batch_at, next_sequence: 0 }
-    }
+fn put_sized(out: &mut Vec<u8>, content: impl FnOnce(&mut Vec<u8>)) {
+    let at = out.len();
+    out.extend_from_slice(&0i32.to_be_bytes());
+    content(out);
+    let length = (out.len() - at - 4) as i32;
+    out[at..at + 4].copy_from_slice(&length.to_be_bytes());
 }
 
 fn put_string(out: &mut Vec<u8>, text: &str) {
@@ -113,15 +89,52 @@ fn put_string(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
+/// What the producers of a run send.
+#[derive(Clone)]
+pub struct RecordSource {
+    pub values: Arc<ValuePool>,
+    pub keys: Option<KeySpace>,
+    /// The records of a batch, unless its ticket says how many were gathered.
+    pub batch: usize,
+    /// The Unix time of the run's start.
+    pub started_ms: i64,
+    /// In an end-to-end run, each value begins with a stamp.
+    pub audit: Option<Arc<RunAudit>>,
+}
+
+impl RecordSource {
+    /// Returns the mean size of a value, with its stamp.
+    pub fn record_bytes(&self) -> usize {
+        self.values.mean_bytes + self.audit.as_ref().map_or(0, |_| STAMP_BYTES)
+    }
+}
+
+#[derive(Clone, Copy)]
+pub struct ProducerIdentity {
+    /// The connection's index in the run.
+    pub index: u16,
+    /// The id and the epoch of an idempotent producer.
+    pub granted: Option<(i64, i16)>,
+}
+
+/// The records of one producer for one partition. They are numbered from 0.
+struct RecordStream {
+    partition: i32,
+    pool_start: u64,
+    next_number: u64,
+    /// The number after the highest acknowledged one: `acknowledged_end <= next_number`.
+    acknowledged_end: u64,
+}
+
 /// One connection that produces to the partitions of one leader, in turn.
 pub struct ProduceWire {
     directory: LeaderDirectory,
     spec: ProduceSpec,
-    payload: ProducePayload,
-    frames: Vec<ProduceHead>,
-    next_frame: usize,
+    source: RecordSource,
+    identity: ProducerIdentity,
+    streams: Vec<RecordStream>,
+    next_stream: usize,
     next_correlation: i32,
-    batch_bytes: u64,
     batches_per_request: usize,
 }
 
@@ -129,124 +142,133 @@ impl ProduceWire {
     pub fn new(
         directory: LeaderDirectory,
         spec: ProduceSpec,
-        mut payload: ProducePayload,
+        source: RecordSource,
+        identity: ProducerIdentity,
         partitions: &[i32],
     ) -> ProduceWire {
         assert!(!partitions.is_empty());
-        // Every connection is a producer with its own id, which goes into a copy of the shared head.
-        let mut batch_head = payload.batch_head.to_vec();
-        batch_head[43..51].copy_from_slice(&spec.batch.producer_id.to_be_bytes());
-        batch_head[51..53].copy_from_slice(&spec.batch.producer_epoch.to_be_bytes());
-        let sequence: i32 = if spec.batch.producer_id < 0 { -1 } else { 0 };
-        batch_head[SEQUENCE_AT..SEQUENCE_AT + 4].copy_from_slice(&sequence.to_be_bytes());
-        let crc = payload.checksum.with_head(&batch_head[ATTRIBUTES_AT..]);
-        batch_head[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_be_bytes());
-        payload.batch_head = batch_head.into();
-        let frames =
-            partitions.iter().map(|partition| ProduceHead::new(&spec, &payload, *partition)).collect();
-        let batch_bytes = (spec.batch.records * spec.batch.value_bytes) as u64;
+        // The time keeps the steps of one command from sending the same values.
+        let first_sender = source.started_ms as u64 + u64::from(identity.index) * partitions.len() as u64;
+        let stream = |(sender, &partition)| RecordStream {
+            partition,
+            pool_start: source.values.start_of(sender),
+            next_number: 0,
+            acknowledged_end: 0,
+        };
+        let streams = (first_sender..).zip(partitions).map(stream).collect();
         ProduceWire {
             directory,
             spec,
-            payload,
-            frames,
-            next_frame: 0,
+            source,
+            identity,
+            streams,
+            next_stream: 0,
             next_correlation: 0,
-            batch_bytes,
             batches_per_request: 1,
         }
     }
 
     /// Makes each request carry a batch for every partition of the connection.
-    pub fn spanning(mut self) -> ProduceWire {
-        assert!(!self.is_idempotent() && self.payload.stamp_at.is_none(), "only the first batch can vary");
+    pub fn spanning(self) -> ProduceWire {
+        assert!(!self.is_idempotent() && self.source.audit.is_none(), "only the first batch is tracked");
         assert_eq!(self.spec.version, SPANNING_VERSION);
-        self.batches_per_request = self.frames.len();
-        let mut tail = self.payload.tail.to_vec();
-        // Before a batch stand the number of partitions, the partition's index and the batch's length, in 4 bytes each.
-        for other in self.frames.drain(1..) {
-            tail.extend_from_slice(&other.head[other.batch_at - 8..]);
-            tail.extend_from_slice(&self.payload.tail);
-        }
-        let ProduceHead { head, batch_at, .. } = &mut self.frames[0];
-        let length = (head.len() + tail.len() - 4) as i32;
-        head[..4].copy_from_slice(&length.to_be_bytes());
-        head[*batch_at - 12..][..4].copy_from_slice(&(self.batches_per_request as i32).to_be_bytes());
-        self.payload.tail = tail.into();
-        self
+        ProduceWire { batches_per_request: self.streams.len(), ..self }
     }
 
     fn is_idempotent(&self) -> bool {
-        self.spec.batch.producer_id >= 0
+        self.identity.granted.is_some()
+    }
+
+    fn records_of(&self, ticket: &RequestTicket) -> DueRecords {
+        ticket.gathered.unwrap_or(DueRecords::at_once(self.source.batch as u64, ticket.due_ns))
+    }
+
+    fn numbers_of(&self, ticket: &RequestTicket) -> Range<u64> {
+        ticket.first_number..ticket.first_number + self.records_of(ticket).count
+    }
+
+    fn put_batch(&self, out: &mut Vec<u8>, stream: &RecordStream, ticket: &RequestTicket) {
+        let RecordSource { values, keys, started_ms, audit, .. } = &self.source;
+        let mut origin = BatchOrigin::plain(started_ms + (ticket.due_ns / 1_000_000) as i64);
+        if let Some((producer_id, producer_epoch)) = self.identity.granted {
+            // Sequences wrap from the largest i32 to zero.
+            let sequence = (ticket.first_number % (1 << 31)) as i32;
+            origin = BatchOrigin { producer_id, producer_epoch, sequence, ..origin };
+        }
+        let stamper = audit.as_ref().map(|audit| audit.of(stream.partition).stamper);
+        let mut values = values.values_from(stream.pool_start + ticket.first_number);
+        let mut writer = BatchWriter::begin(out, origin);
+        for (number, due_ns) in (ticket.first_number..).zip(self.records_of(ticket).times()) {
+            let (value, crc) = values.next().expect("the pool has no end");
+            let key = keys.map(|keys| keys.key(stream.partition, stream.pool_start + number));
+            let stamp = RecordStamp { producer: self.identity.index, number: number as u32, due_ns };
+            match stamper {
+                Some(stamper) => writer.push(key, &stamper.write(stamp, key, crc), value),
+                None => writer.push(key, &[], value),
+            }
+        }
+        writer.finish();
+    }
+
+    fn on_acknowledged(&mut self, ticket: &RequestTicket, base_offset: i64) {
+        let numbers = self.numbers_of(ticket);
+        let stream = &mut self.streams[ticket.slot as usize];
+        stream.acknowledged_end = stream.acknowledged_end.max(numbers.end);
+        if let Some(audit) = &self.source.audit {
+            audit.of(stream.partition).on_acknowledged(self.identity.index, numbers, base_offset);
+        }
     }
 }
 
 /// Returns the error code of a complete answer, which must be for exactly one partition.
 pub fn error_code(expected: i32, frame: &[u8]) -> Result<i16, LoadWireError> {
-    first_error_code(expected, frame, 1)
+    Ok(outcome(expected, frame, 1)?.0)
 }
 
-fn first_error_code(expected: i32, frame: &[u8], partitions: usize) -> Result<i16, LoadWireError> {
+/// Returns the error code and the base offset of the first partition that has failed, or else of the last one.
+fn outcome(expected: i32, frame: &[u8], partitions: usize) -> Result<(i16, i64), LoadWireError> {
     let mut cursor = ResponseCursor::new(&frame[4..]);
     let cut = || LoadWireError::Malformed("a produce answer is too short");
     let correlation = cursor.i32().ok_or_else(cut)?;
     if correlation != expected {
         return Err(LoadWireError::Correlation { expected, got: correlation });
     }
-    let mut partition_error = || {
+    let mut read = || {
         cursor.array(1).filter(|topics| *topics == 1)?;
         cursor.string()?;
-        cursor.array(1).filter(|count| *count == partitions)?;
-        for at in 0..partitions {
-            cursor.take(if at == 0 { 0 } else { AFTER_CODE_BYTES })?;
+        let mut left = cursor.array(1).filter(|count| *count == partitions)?;
+        loop {
             cursor.i32()?;
-            match cursor.i16()? {
-                0 => {}
-                code => return Some(code),
+            let (code, base_offset) = (cursor.i16()?, cursor.i64()?);
+            left -= 1;
+            if code != 0 || left == 0 {
+                return Some((code, base_offset));
             }
+            cursor.take(AFTER_OFFSET_BYTES)?;
         }
-        Some(0)
     };
-    partition_error()
-        .ok_or(LoadWireError::Malformed("a produce answer is not for the partitions of its request"))
-}
-
-/// Encodes one whole request with the correlation id 0.
-pub fn request(spec: &ProduceSpec, partition: i32) -> Vec<u8> {
-    let payload = ProducePayload::new(spec);
-    [&ProduceHead::new(spec, &payload, partition).head, &payload.tail[..]].concat()
+    read().ok_or(LoadWireError::Malformed("a produce answer is not for the partitions of its request"))
 }
 
 impl LoadWire for ProduceWire {
     fn encode(&mut self, ticket: &mut RequestTicket, out: &mut RequestBuffer) {
-        let is_idempotent = self.is_idempotent();
         if ticket.attempts == 0 {
-            ticket.slot = self.next_frame as u32;
-            self.next_frame = (self.next_frame + 1) % self.frames.len();
-            if is_idempotent {
-                let frame = &mut self.frames[ticket.slot as usize];
-                ticket.sequence = frame.next_sequence;
-                // Sequences wrap from the largest i32 to zero.
-                let next = i64::from(frame.next_sequence) + self.spec.batch.records as i64;
-                frame.next_sequence = (next % (1 << 31)) as i32;
+            ticket.slot = self.next_stream as u32;
+            ticket.first_number = self.streams[self.next_stream].next_number;
+            self.streams[self.next_stream].next_number = self.numbers_of(ticket).end;
+            self.next_stream = (self.next_stream + self.batches_per_request) % self.streams.len();
+            if !self.is_answered() {
+                self.on_acknowledged(ticket, -1);
             }
         }
-        let frame = &mut self.frames[ticket.slot as usize];
         ticket.correlation = self.next_correlation;
         self.next_correlation = self.next_correlation.wrapping_add(1);
-        frame.head[CORRELATION_AT..CORRELATION_AT + 4].copy_from_slice(&ticket.correlation.to_be_bytes());
-        if is_idempotent || self.payload.stamp_at.is_some() {
-            let batch = &mut frame.head[frame.batch_at..];
-            if is_idempotent {
-                batch[SEQUENCE_AT..SEQUENCE_AT + 4].copy_from_slice(&ticket.sequence.to_be_bytes());
+        let streams = &self.streams[ticket.slot as usize..][..self.batches_per_request];
+        self.spec.put_request(out.bytes(), ticket.correlation, streams.len(), |out| {
+            for stream in streams {
+                put_partition(out, stream.partition, |out| self.put_batch(out, stream, ticket));
             }
-            if let Some(at) = self.payload.stamp_at {
-                batch[at..at + 8].copy_from_slice(&ticket.due_ns.to_be_bytes());
-            }
-            let crc = self.payload.checksum.with_head(&batch[ATTRIBUTES_AT..]);
-            batch[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_be_bytes());
-        }
-        out.push(&frame.head, &self.payload.tail);
+        });
     }
 
     fn decode(
@@ -256,20 +278,31 @@ impl LoadWire for ProduceWire {
         _: &mut Vec<BatchArrival>,
     ) -> Result<Option<ParsedReply>, LoadWireError> {
         let Some(total) = whole_frame(bytes)? else { return Ok(None) };
-        let code = first_error_code(ticket.correlation, &bytes[..total], self.batches_per_request)?;
+        let (code, base_offset) = outcome(ticket.correlation, &bytes[..total], self.batches_per_request)?;
+        let is_next = ticket.first_number == self.streams[ticket.slot as usize].acknowledged_end;
         let answer = match judge(code, self.is_idempotent()) {
             ErrorAction::Success => ReplyStatus::Done,
+            // The broker lacks a batch that it has acknowledged, and no retry fills that gap.
+            _ if code == OUT_OF_ORDER_SEQUENCE_NUMBER && is_next => ReplyStatus::Refused { code },
             ErrorAction::Retry => ReplyStatus::Retry { code, moved: false },
             ErrorAction::Moved => ReplyStatus::Retry { code, moved: true },
             ErrorAction::Refuse => ReplyStatus::Refused { code },
         };
-        let batches = if answer == ReplyStatus::Done { self.batches_per_request as u64 } else { 0 };
-        let (records, bytes) = (batches * self.spec.batch.records as u64, batches * self.batch_bytes);
+        let mut records = 0;
+        if answer == ReplyStatus::Done {
+            self.on_acknowledged(ticket, base_offset);
+            records = self.batches_per_request as u64 * self.records_of(ticket).count;
+        }
+        let bytes = records * self.source.record_bytes() as u64;
         Ok(Some(ParsedReply { consumed: total, records, bytes, answer }))
     }
 
+    fn throttle_ms(&self, answer: &[u8]) -> i32 {
+        answer.last_chunk().map_or(0, |last| i32::from_be_bytes(*last))
+    }
+
     fn locate(&mut self) -> io::Result<SocketAddr> {
-        self.directory.leader_address(self.frames[0].partition)
+        self.directory.leader_address(self.streams[0].partition)
     }
 
     fn is_answered(&self) -> bool {
@@ -295,8 +328,8 @@ mod tests {
     fn wire(
         version: i16,
         producer_id: i64,
-        stamp: Option<u64>,
-        records: usize,
+        run_id: Option<u64>,
+        batch: usize,
         value_bytes: usize,
     ) -> ProduceWire {
         let spec = ProduceSpec {
@@ -305,20 +338,16 @@ mod tests {
             topic: "orders".into(),
             acks: -1,
             timeout_ms: 1000,
-            batch: BatchTemplateSpec {
-                records,
-                value_bytes,
-                timestamp_ms: 5,
-                producer_id: -1,
-                producer_epoch: -1,
-            },
-            stamp_run_id: stamp,
         };
-        let payload = ProducePayload::new(&spec);
-        let mut own = spec.clone();
-        own.batch.producer_id = producer_id;
-        own.batch.producer_epoch = if producer_id < 0 { -1 } else { 3 };
-        ProduceWire::new(LeaderDirectory::for_tests(), own, payload, &[4, 9])
+        let source = RecordSource {
+            values: Arc::new(ValuePool::random(value_bytes, 100)),
+            keys: run_id.map(|_| KeySpace::new(50, 10).unwrap()),
+            batch,
+            started_ms: 5,
+            audit: run_id.map(|id| Arc::new(RunAudit::new(id, [4, 9], 1))),
+        };
+        let identity = ProducerIdentity { index: 0, granted: (producer_id >= 0).then_some((producer_id, 3)) };
+        ProduceWire::new(LeaderDirectory::for_tests(), spec, source, identity, &[4, 9])
     }
 
     fn sent(out: &mut RequestBuffer) -> Bytes {
@@ -331,7 +360,7 @@ mod tests {
     fn the_generated_codec_reads_our_requests_in_every_version() {
         for version in VERSIONS.0..=VERSIONS.1 {
             for (producer_id, stamp, records, value_bytes) in
-                [(-1, None, 1, 100), (-1, Some(7), 10, 1024), (55, None, 10, 5000), (55, Some(7), 2, 16)]
+                [(-1, None, 1, 100), (-1, Some(7), 10, 1024), (55, None, 10, 5000), (55, Some(7), 2, 0)]
             {
                 let mut wire = wire(version, producer_id, stamp, records, value_bytes);
                 for nth in 0..5i32 {
@@ -353,11 +382,9 @@ mod tests {
                     assert_eq!(set.records[0].producer_id, producer_id);
                     let sequence = if producer_id < 0 { -1 } else { nth / 2 * records as i32 };
                     assert_eq!(set.records[0].sequence, sequence);
-                    if stamp.is_some() {
-                        let value = set.records[0].value.as_ref().unwrap();
-                        assert_eq!(value[..8], 7u64.to_be_bytes());
-                        assert_eq!(value[8..16], (1000 + nth as u64).to_be_bytes());
-                    }
+                    let key = set.records[0].key.clone().map(|mut key| key.get_u64() % 10);
+                    assert_eq!(key, stamp.map(|_| data.index as u64));
+                    assert_eq!(set.records[0].value.as_ref().unwrap().len(), wire.source.record_bytes());
                 }
             }
         }
@@ -380,7 +407,7 @@ mod tests {
         let topic = TopicProduceResponse::default().with_partition_responses(partitions.into());
         let mut frame = BytesMut::zeroed(8);
         ProduceResponse::default().with_responses(vec![topic]).encode(&mut frame, SPANNING_VERSION).unwrap();
-        assert_eq!(first_error_code(0, &frame, 2).unwrap(), 19);
+        assert_eq!(outcome(0, &frame, 2).unwrap().0, 19);
     }
 
     #[test]
@@ -393,7 +420,7 @@ mod tests {
         wire.encode(&mut RequestTicket::new(2, 0, 0), &mut out);
         first.attempts = 1;
         wire.encode(&mut first, &mut out);
-        assert_eq!((first.slot, first.sequence), (before.slot, before.sequence));
+        assert_eq!((first.slot, first.first_number), (before.slot, before.first_number));
         assert_ne!(first.correlation, before.correlation);
     }
 
@@ -413,7 +440,8 @@ mod tests {
                 let topic = TopicProduceResponse::default()
                     .with_name(TopicName(StrBytes::from_static_str("orders")))
                     .with_partition_responses(vec![partition]);
-                let response = ProduceResponse::default().with_responses(vec![topic]);
+                let response =
+                    ProduceResponse::default().with_responses(vec![topic]).with_throttle_time_ms(7);
                 let mut body = BytesMut::new();
                 ResponseHeader::default().encode(&mut body, 0).unwrap();
                 response.encode(&mut body, version).unwrap();
@@ -422,6 +450,7 @@ mod tests {
                 for cut in 0..bytes.len() {
                     assert_eq!(wire.decode(&ticket, &bytes[..cut], &mut Vec::new()).unwrap(), None);
                 }
+                assert_eq!(wire.throttle_ms(&bytes), 7);
                 bytes.push(0xff);
                 let reply = wire.decode(&ticket, &bytes, &mut Vec::new()).unwrap().unwrap();
                 assert_eq!((reply.consumed, reply.answer), (bytes.len() - 1, expected));

@@ -4,28 +4,31 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::io::{ReadState, RequestBuffer, ResponseBuffer};
 use super::recorder::IntervalRecorder;
 use super::steering::SteeredPartition;
-use super::{BatchArrival, LoadWire, LoadWireError, ReplyStatus, RequestTicket};
+use super::{BatchArrival, DueRequest, LoadWire, LoadWireError, ReplyStatus, RequestTicket, SECOND};
 use crate::socket::BrokerSocket;
 
 /// Pause in sending after a retriable error, so that a broker in trouble is not overloaded.
 const RETRY_PAUSE_NS: u64 = 20_000_000;
 /// Pause before a lost connection is opened again.
 const RECONNECT_PAUSE_NS: u64 = 50_000_000;
+/// After so long without an answer, a steered connection looks whether its partition has another leader.
+const SILENCE_NS: u64 = SECOND;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit of a blocking read, so that the worker notices the end of the run.
 pub const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Decides when a connection may send its next new request.
 pub trait RequestSupply {
-    /// Claims the next request for the connection with index `conn`. Returns the request's scheduled send time, which
-    /// is at most `now_ns`. Returns `None` if no request is ready to send.
-    fn next_due(&mut self, conn: usize, now_ns: u64) -> Option<u64>;
+    /// Claims the next request for the connection with index `conn`. Its scheduled send time is at most `now_ns`.
+    /// Returns `None` if no request is ready to send.
+    fn next_due(&mut self, conn: usize, now_ns: u64) -> Option<DueRequest>;
 }
 
 pub struct LoadConnection<W> {
@@ -42,6 +45,10 @@ pub struct LoadConnection<W> {
     in_flight_max: usize,
     /// End of the pause after an error. No request is sent before this time.
     resume_ns: u64,
+    /// End of the pause that the server has asked for. Only a steered connection keeps it, as Kafka's clients do.
+    throttled_until_ns: u64,
+    /// The leader that has replaced a silent one.
+    successor: Option<SocketAddr>,
     /// When the connection was lost, or `None` while it is open.
     down_since_ns: Option<u64>,
     /// The time at which a request last completed and freed an in-flight slot, in nanoseconds since the run's start.
@@ -51,7 +58,7 @@ pub struct LoadConnection<W> {
     /// Whether the present socket is in the worker's epoll set.
     pub is_registered: bool,
     pub steered: Option<SteeredPartition>,
-    /// Whether the connection waits for its partition's consumer. No event on the socket ends that wait.
+    /// Whether the connection waits for its partition's consumers, or is throttled. No event on the socket ends that wait.
     pub is_held: bool,
 }
 
@@ -70,10 +77,12 @@ impl<W: LoadWire> LoadConnection<W> {
             is_blocking: true,
             inbox: ResponseBuffer::with_capacity(inbox_bytes),
             outbox: RequestBuffer::default(),
-            pending: VecDeque::with_capacity(in_flight_max),
+            pending: VecDeque::new(),
             retries: VecDeque::new(),
             in_flight_max,
             resume_ns: 0,
+            throttled_until_ns: 0,
+            successor: None,
             down_since_ns: None,
             free_since_ns: 0,
             next_serial: 0,
@@ -130,7 +139,9 @@ impl<W: LoadWire> LoadConnection<W> {
         if self.is_held {
             self.free_since_ns = now_ns;
         }
-        self.is_held = self.steered.as_ref().is_some_and(|it| it.must_wait() || it.has_given_up(now_ns));
+        let is_throttled = now_ns < self.throttled_until_ns;
+        self.is_held =
+            self.steered.as_ref().is_some_and(|it| is_throttled || it.must_wait() || it.has_given_up(now_ns));
         loop {
             let Some(stream) = self.stream.as_mut() else { return false };
             while self.pending.len() < self.in_flight_max && self.outbox.accepts() && now_ns >= self.resume_ns
@@ -139,9 +150,9 @@ impl<W: LoadWire> LoadConnection<W> {
                     if self.is_held || self.wire.is_exhausted() {
                         return None;
                     }
-                    let due_ns = supply.next_due(self.index, now_ns)?;
+                    let DueRequest { due_ns, gathered } = supply.next_due(self.index, now_ns)?;
                     self.next_serial += 1;
-                    Some(RequestTicket::new(self.next_serial, due_ns, now_ns))
+                    Some(RequestTicket { gathered, ..RequestTicket::new(self.next_serial, due_ns, now_ns) })
                 }) else {
                     break;
                 };
@@ -176,7 +187,8 @@ impl<W: LoadWire> LoadConnection<W> {
         recorder: &mut IntervalRecorder,
     ) {
         for ticket in self.pending.drain(..) {
-            recorder.on_done(&ticket, now_ns, records, bytes);
+            let count = ticket.gathered.map_or(records, |gathered| gathered.count);
+            recorder.on_done(&ticket, now_ns, count, bytes / records * count);
         }
         self.free_since_ns = now_ns;
     }
@@ -201,14 +213,23 @@ impl<W: LoadWire> LoadConnection<W> {
         }
         let mut moved = false;
         while let Some(ticket) = self.pending.front() {
-            let Some(reply) = self.wire.decode(ticket, self.inbox.unread(), &mut self.arrivals)? else {
+            let Some(mut reply) = self.wire.decode(ticket, self.inbox.unread(), &mut self.arrivals)? else {
                 break;
             };
+            if let Ok(pause_ms @ 1..) =
+                u64::try_from(self.wire.throttle_ms(&self.inbox.unread()[..reply.consumed]))
+            {
+                recorder.on_throttled(pause_ms);
+                self.throttled_until_ns = now_ns + pause_ms * 1_000_000;
+            }
             self.inbox.consume(reply.consumed);
             let ticket = self.pending.pop_front().expect("its front was just looked at");
             self.free_since_ns = now_ns;
             if let Some(steered) = &self.steered {
                 steered.on_records(reply.records);
+                if !steered.counts_towards_rate() {
+                    (reply.records, reply.bytes) = (0, 0);
+                }
             }
             match reply.answer {
                 ReplyStatus::Done => recorder.on_done(&ticket, now_ns, reply.records, reply.bytes),
@@ -224,9 +245,9 @@ impl<W: LoadWire> LoadConnection<W> {
                     recorder.on_error(code);
                     recorder.on_failed();
                     if self.wire.must_not_fail() {
-                        return Err(LoadWireError::Stopped(format!(
-                            "an idempotent batch was refused with error {code}, so its successors would be too"
-                        )));
+                        return Err(LoadWireError::Stopped(
+                            "an idempotent batch was refused, so its successors would be too".to_owned(),
+                        ));
                     }
                 }
             }
@@ -280,7 +301,7 @@ impl<W: LoadWire> LoadConnection<W> {
         if self.stream.is_some() || now_ns < self.resume_ns {
             return Ok(false);
         }
-        let opened = self.wire.locate().and_then(|address| {
+        let opened = self.successor.take().map_or_else(|| self.wire.locate(), Ok).and_then(|address| {
             let stream = BrokerSocket::connect(address, CONNECT_TIMEOUT)?;
             configure(&stream, self.is_blocking)?;
             Ok(stream)
@@ -305,6 +326,12 @@ impl<W: LoadWire> LoadConnection<W> {
         }
     }
 
+    fn successor_of_silent_leader(&self, now_ns: u64) -> Option<SocketAddr> {
+        self.pending.front().filter(|ticket| now_ns.saturating_sub(ticket.first_sent_ns) > SILENCE_NS)?;
+        let leader = self.steered.as_ref()?.leader()?;
+        (self.stream()?.peer_addr().ok()? != leader).then_some(leader)
+    }
+
     /// Gives up requests that were first sent more than `timeout_ns` ago. If one of them is still in flight,
     /// the connection is closed.
     pub fn expire(
@@ -314,7 +341,8 @@ impl<W: LoadWire> LoadConnection<W> {
         recorder: &mut IntervalRecorder,
     ) -> Result<(), LoadWireError> {
         let is_old = |ticket: &RequestTicket| now_ns.saturating_sub(ticket.first_sent_ns) > timeout_ns;
-        if self.pending.front().is_some_and(is_old) {
+        self.successor = self.successor.or_else(|| self.successor_of_silent_leader(now_ns));
+        if self.stream.is_some() && self.successor.is_some() || self.pending.front().is_some_and(is_old) {
             self.lose_connection(now_ns, recorder);
         }
         while self.retries.front().is_some_and(is_old) {

@@ -31,13 +31,18 @@ impl RequestBuffer {
 
     /// Adds one request, which consists of `head` and `tail`. `tail` is copied only if it is small.
     pub fn push(&mut self, head: &[u8], tail: &Arc<[u8]>) {
-        assert!(self.body.is_none(), "a request was pushed behind an unsent large body");
-        self.bytes.extend_from_slice(head);
+        self.bytes().extend_from_slice(head);
         if tail.len() <= COPY_BYTES_MAX {
             self.bytes.extend_from_slice(tail);
         } else {
             self.body = Some(Arc::clone(tail));
         }
+    }
+
+    /// Returns the buffer, for a request to be appended in place.
+    pub fn bytes(&mut self) -> &mut Vec<u8> {
+        assert!(self.body.is_none(), "a request was pushed behind an unsent large body");
+        &mut self.bytes
     }
 
     pub fn clear(&mut self) {

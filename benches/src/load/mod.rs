@@ -4,6 +4,7 @@
 
 pub mod connection;
 pub mod io;
+mod linger;
 pub mod recorder;
 pub mod schedule;
 pub mod steering;
@@ -32,6 +33,36 @@ impl RunClock {
     }
 }
 
+/// Records that became due at even intervals.
+#[derive(Clone, Copy, Debug)]
+pub struct DueRecords {
+    pub count: u64,
+    first_ns: u64,
+    spacing_ns: f64,
+}
+
+impl DueRecords {
+    pub fn at_once(count: u64, due_ns: u64) -> DueRecords {
+        DueRecords::between(count, due_ns, due_ns)
+    }
+
+    pub fn between(count: u64, first_ns: u64, last_ns: u64) -> DueRecords {
+        DueRecords { count, first_ns, spacing_ns: (last_ns - first_ns) as f64 / (count - 1).max(1) as f64 }
+    }
+
+    pub fn times(self) -> impl Iterator<Item = u64> {
+        (0..self.count as u32)
+            .map(move |nth| self.first_ns + (f64::from(nth) * self.spacing_ns) as i64 as u64)
+    }
+}
+
+/// A request that a connection may send. Its fields are those of [`RequestTicket`].
+#[derive(Clone, Copy, Debug)]
+pub struct DueRequest {
+    pub due_ns: u64,
+    pub gathered: Option<DueRecords>,
+}
+
 /// Tracks one request until its answer arrives. A retry reuses the ticket, so the latency includes all attempts.
 #[derive(Clone, Debug)]
 pub struct RequestTicket {
@@ -41,6 +72,8 @@ pub struct RequestTicket {
     /// When the request was due by the schedule (open loop), or when it was first sent (closed loop).
     /// Latency counts from this time.
     pub due_ns: u64,
+    /// The records of a batch that has lingered. Each one's latency counts from its own time instead.
+    pub gathered: Option<DueRecords>,
     /// The time at which the request was first sent. This is never earlier than the scheduled send time, `due_ns`.
     pub first_sent_ns: u64,
     pub attempts: u32,
@@ -48,13 +81,22 @@ pub struct RequestTicket {
     pub correlation: i32,
     /// Index of the request's partition among the partitions of the connection.
     pub slot: u32,
-    /// Base sequence number of an idempotent batch. Retries keep it.
-    pub sequence: i32,
+    /// Number of the batch's first record, among those of the connection for its partition. Retries keep it.
+    pub first_number: u64,
 }
 
 impl RequestTicket {
     pub fn new(serial: u64, due_ns: u64, first_sent_ns: u64) -> RequestTicket {
-        RequestTicket { serial, due_ns, first_sent_ns, attempts: 0, correlation: 0, slot: 0, sequence: 0 }
+        RequestTicket {
+            serial,
+            due_ns,
+            gathered: None,
+            first_sent_ns,
+            attempts: 0,
+            correlation: 0,
+            slot: 0,
+            first_number: 0,
+        }
     }
 }
 
@@ -83,8 +125,7 @@ pub struct ParsedReply {
     pub answer: ReplyStatus,
 }
 
-/// A record batch that a consumer received. `due_ns` is the batch's scheduled send time, which the producer wrote into
-/// the batch.
+/// Records of one batch that a consumer received. `due_ns` is the time in their stamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchArrival {
     pub due_ns: u64,
@@ -121,6 +162,16 @@ pub trait LoadWire {
         bytes: &[u8],
         arrivals: &mut Vec<BatchArrival>,
     ) -> Result<Option<ParsedReply>, LoadWireError>;
+
+    /// Returns the pause that a decoded answer asks for.
+    fn throttle_ms(&self, _answer: &[u8]) -> i32 {
+        0
+    }
+
+    /// Returns whether a consumer has passed all records that are acknowledged so far.
+    fn has_read_all(&self) -> bool {
+        true
+    }
 
     /// Returns the address of the server to connect to. May ask the cluster for it, which blocks
     /// for about a second at most.

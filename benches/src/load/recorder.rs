@@ -115,6 +115,9 @@ pub struct TroubleCounts {
     /// Number of consumed records that this benchmark run did not produce. Counted only when measuring end-to-end
     /// latency.
     pub foreign: u64,
+    /// Answers that asked for a pause, and the sum of those pauses.
+    pub throttled: u64,
+    pub throttled_ms: u64,
 }
 
 impl TroubleCounts {
@@ -127,6 +130,8 @@ impl TroubleCounts {
         self.unanswered += other.unanswered;
         self.connections_lost += other.connections_lost;
         self.foreign += other.foreign;
+        self.throttled += other.throttled;
+        self.throttled_ms += other.throttled_ms;
     }
 }
 
@@ -248,7 +253,10 @@ impl IntervalRecorder {
         self.on_records(records, bytes);
         // An empty fetch waited for data, so its latency says nothing about the server.
         if self.role == LatencyKind::Answers && records > 0 {
-            self.record(ticket.due_ns, now_ns, 1);
+            match ticket.gathered {
+                Some(gathered) => gathered.times().for_each(|due_ns| self.record(due_ns, now_ns, 1)),
+                None => self.record(ticket.due_ns, now_ns, 1),
+            }
         }
     }
 
@@ -291,6 +299,11 @@ impl IntervalRecorder {
 
     pub fn on_connection_lost(&mut self) {
         self.current.troubles.connections_lost += 1;
+    }
+
+    pub fn on_throttled(&mut self, pause_ms: u64) {
+        self.current.troubles.throttled += 1;
+        self.current.troubles.throttled_ms += pause_ms;
     }
 
     pub fn on_foreign(&mut self, records: u64) {

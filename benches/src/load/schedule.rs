@@ -35,6 +35,20 @@ impl OpenLoopSchedule {
     pub fn due_ns(&self, n: u64) -> u64 {
         self.first_ns + (u128::from(n) * self.numerator / self.denominator) as u64
     }
+
+    /// Returns how many are due at or before `at_ns`.
+    pub fn count_until(&self, at_ns: u64) -> u64 {
+        (u128::from((at_ns + 1).saturating_sub(self.first_ns)) * self.denominator).div_ceil(self.numerator)
+            as u64
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct LingerRules {
+    pub batch_max: u64,
+    pub linger_ns: u64,
+    /// Whether latency counts from when the batch was ready, and not from when each record was due.
+    pub counts_from_batch: bool,
 }
 
 /// What decides when the next request is sent.
@@ -44,6 +58,8 @@ pub enum LoadPacing {
     Closed,
     /// Requests are sent when the schedule makes them due.
     Open(OpenLoopSchedule),
+    /// The schedule makes single records due, and each connection gathers them into batches.
+    Lingering(OpenLoopSchedule, LingerRules),
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ pub fn measure(args: &MetadataArgs) -> Result<FloorRow> {
     if !(1..=CONNECTIONS_MAX).contains(&args.connections) || !(1..=IN_FLIGHT_MAX).contains(&args.in_flight) {
         bail!("--connections must be 1 to {CONNECTIONS_MAX}, --in-flight 1 to {IN_FLIGHT_MAX}");
     }
-    let servers = if args.etcd.is_empty() { &args.brokers } else { &args.etcd };
+    let servers = if args.etcd.is_empty() { &args.bootstrap.brokers } else { &args.etcd };
     let addresses = servers.iter().map(|server| resolve(server)).collect::<Result<Vec<_>>>()?;
     let address_of = |index: usize| addresses[index % addresses.len()];
     let shape = match (args.connections, args.in_flight) {
@@ -60,7 +60,7 @@ pub fn measure(args: &MetadataArgs) -> Result<FloorRow> {
 fn ensure_topics(args: &MetadataArgs, topics: &[String]) -> Result<()> {
     for topic in topics {
         let directory = LeaderDirectory {
-            brokers: args.brokers.clone(),
+            brokers: args.bootstrap.brokers.clone(),
             client_id: CLIENT_ID.into(),
             topic: topic.clone(),
         };

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use super::plot::{AxisScale, AxisTick, Chart, ChartSeries, escape, micros, nice_step, si};
 use super::summary::groups::GroupsReport;
 use super::summary::{LatencyReport, RunMode, RunSummary, warnings};
+use super::unlike::differences;
 use crate::units::{byte_rate, civil, counted, grouped, size};
 
 const STYLE: &str = include_str!("page.css");
@@ -57,8 +58,9 @@ fn single_head(body: &mut String, run: &RunSummary, title: &str) {
     let subtitle = if run.config.label.is_some() { run.config.title() + " · " } else { String::new() };
     let _ = writeln!(
         body,
-        "<header><div class=\"brand\">{}</div><h1>{}</h1><p>{}{} · {} · {} cores · Linux {}</p></header>",
+        "<header><div class=\"brand\">{} · method {}</div><h1>{}</h1><p>{}{} · {} · {} cores · Linux {}</p></header>",
         escape(&run.tool),
+        run.method,
         escape(title),
         escape(&subtitle),
         date(run.config.started_unix_ms),
@@ -66,6 +68,9 @@ fn single_head(body: &mut String, run: &RunSummary, title: &str) {
         run.host.cores,
         escape(&run.host.kernel)
     );
+    if let Some(verdict) = run.verdict().filter(|_| run.troubles.faults.total() == 0) {
+        all_well(body, &verdict);
+    }
     banner(body, &cautions(run));
     let through = &run.throughput;
     let more = match run.config.mode {
@@ -75,7 +80,8 @@ fn single_head(body: &mut String, run: &RunSummary, title: &str) {
     };
     body.push_str("<div class=\"tiles\">\n");
     let unit = format!("{}/s", run.config.unit());
-    tile(body, "Throughput", &grouped(through.records_per_s), &unit, &more);
+    let name = if run.at_least().is_empty() { "Throughput" } else { "Throughput: at least" };
+    tile(body, name, &grouped(through.records_per_s), &unit, &more);
     let bytes = byte_rate(through.bytes_per_s);
     let (number, unit) = bytes.split_once(' ').unwrap_or((&bytes, ""));
     tile(body, "Data", number, unit, &format!("over {:.1} s", through.window_s));
@@ -112,7 +118,7 @@ pub fn tile(body: &mut String, name: &str, value: &str, unit: &str, more: &str) 
 }
 
 fn cautions(run: &RunSummary) -> Vec<String> {
-    let mut lines = Vec::new();
+    let mut lines = Vec::from_iter(run.verdict().filter(|_| run.troubles.faults.total() > 0));
     if let Some(failure) = &run.failure {
         lines.push(format!("The run stopped early: {failure}"));
     }
@@ -128,6 +134,10 @@ fn cautions(run: &RunSummary) -> Vec<String> {
     }
     lines.extend(warnings::of(run).into_iter().map(|warning| warning.text));
     lines
+}
+
+pub fn all_well(body: &mut String, verdict: &str) {
+    let _ = writeln!(body, "<section class=\"verdict\">Records: {}.</section>", escape(verdict));
 }
 
 pub fn banner(body: &mut String, lines: &[String]) {
@@ -148,7 +158,8 @@ fn compare_head(body: &mut String, runs: &[&RunSummary], title: &str) {
     let of_runs = (1..).zip(runs).flat_map(|(number, run)| {
         cautions(run).into_iter().map(move |line| format!("Run {number} ({}): {line}", run.label()))
     });
-    banner(body, &Vec::from_iter(of_runs));
+    let unlike = differences(&Vec::from_iter(runs.iter().map(|run| run.traits())));
+    banner(body, &Vec::from_iter(of_runs.chain(unlike)));
     body.push_str("<section><div class=\"scroll\"><table><tr><th>Run</th><th>Records/s</th><th>Bytes</th>");
     for name in ["p50", "p90", "p99", "p99.9", "p99.99", "max"] {
         let _ = write!(body, "<th>{name}</th>");
@@ -160,7 +171,7 @@ fn compare_head(body: &mut String, runs: &[&RunSummary], title: &str) {
             "<tr><td><span class=\"legend\" style=\"margin:0\"><span><i class=\"c{}\"></i>{}</span></span></td><td>{}</td><td>{}</td>",
             i % COLORS,
             escape(&run.label()),
-            grouped(run.throughput.records_per_s),
+            run.at_least().to_owned() + &grouped(run.throughput.records_per_s),
             byte_rate(run.throughput.bytes_per_s)
         );
         for (_, value) in run.latency.rows() {
@@ -401,6 +412,7 @@ fn detail_section(body: &mut String, run: &RunSummary, is_named: bool) {
         fact("batch", format!("{} x {}", config.batch, size(config.record_bytes as u64)));
         fact("in flight", format!("{} per connection", config.in_flight));
         fact("acks", format!("{}{}", config.acks, if config.idempotent { ", idempotent" } else { "" }));
+        config.shaping.traits().into_iter().for_each(|(name, value)| fact(name, value));
     }
     if config.fetch_bytes > 0 {
         fact("fetch size", size(config.fetch_bytes as u64));
@@ -471,7 +483,6 @@ pub(super) mod tests {
             arrivals: None,
             points: (0..10).map(|at| point(f64::from(at))).collect(),
             acked: 100_000,
-            received: None,
             troubles: TroubleCounts::default(),
             cpu: None,
             failure: Some("a <b>bold</b> reason".into()),
@@ -497,6 +508,7 @@ pub(super) mod tests {
             warmup_s: 1.0,
             duration_s: Some(10.0),
             records: None,
+            shaping: Default::default(),
             groups: None,
         };
         RunSummary::new(config, &mut outcome, None)

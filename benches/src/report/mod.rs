@@ -4,6 +4,7 @@ pub mod hlog;
 pub mod html;
 pub mod plot;
 pub mod summary;
+pub mod unlike;
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal, Write};

@@ -72,16 +72,17 @@ fn completed(run: &RunSummary) -> Result<Completed> {
 
 fn spanning(plain: &BenchProduceArgs, _: Duration) -> Result<Completed> {
     // As many batches are in flight as in the plain load.
-    let mut load = BenchProduceArgs { in_flight: plain.in_flight / PER_SHARD as usize, ..plain.clone() };
+    let mut load =
+        BenchProduceArgs { in_flight: plain.in_flight.map(|all| all / PER_SHARD as usize), ..plain.clone() };
     load.target.topic_config.clear();
-    let extras = ProduceExtras { span: Some(PER_SHARD as i32), steering: None };
+    let extras = ProduceExtras { span: Some(PER_SHARD as i32), ..ProduceExtras::default() };
     completed(&run::produce_with(&load, RunMode::Produce, &extras)?)
 }
 
 fn commits(plain: &BenchProduceArgs, length: Duration) -> Result<Completed> {
     let line = format!(
         "groups -b {} -m {COMMITTERS} -g {COMMITTERS} --threads {} -d {}ms --warmup 0s --no-files",
-        plain.target.brokers[0],
+        plain.target.bootstrap.brokers[0],
         plain.run.threads.min(COMMITTERS),
         length.as_millis()
     );
@@ -90,7 +91,7 @@ fn commits(plain: &BenchProduceArgs, length: Duration) -> Result<Completed> {
 }
 
 fn transactions(plain: &BenchProduceArgs, length: Duration) -> Result<Completed> {
-    let (remote, value) = (Remote::connect(&plain.target.brokers[0])?, vec![7; plain.record_size]);
+    let (remote, value) = (Remote::connect(&plain.target.bootstrap.brokers[0])?, vec![7; plain.record_size]);
     let write = |writer: usize| -> Result<Histogram<u64>> {
         let mut transaction = remote.transaction(&format!("scale-{writer}")).wait()?;
         let mut partitions = (0..plain.run.connections as u32).cycle().skip(writer * PER_SHARD as usize);

@@ -26,39 +26,22 @@ const HOUSEKEEPING_NS: u64 = 50_000_000;
 const BLOCKING_IN_FLIGHT_MAX: usize = 512;
 const EVENTS_MAX: usize = 256;
 
-/// Stops the consumers of an end-to-end run once they have received as many records as were acknowledged.
+/// Stops the consumers of an end-to-end run. They go on until the producers have ended and all their records are read.
 #[derive(Debug)]
 pub struct ConsumeTarget {
-    /// The number of acknowledged records; `u64::MAX` until the producers have ended.
-    expected: AtomicU64,
-    received: AtomicU64,
     /// Time at which consumers stop even if records are missing; `u64::MAX` until the producers have ended.
     deadline_ns: AtomicU64,
 }
 
 impl Default for ConsumeTarget {
     fn default() -> ConsumeTarget {
-        ConsumeTarget {
-            expected: AtomicU64::new(u64::MAX),
-            received: AtomicU64::new(0),
-            deadline_ns: AtomicU64::new(u64::MAX),
-        }
+        ConsumeTarget { deadline_ns: AtomicU64::new(u64::MAX) }
     }
 }
 
 impl ConsumeTarget {
-    pub fn set(&self, expected: u64, deadline_ns: u64) {
-        self.expected.store(expected, Ordering::Release);
-        self.deadline_ns.store(deadline_ns, Ordering::Release);
-    }
-
-    fn is_reached(&self, now_ns: u64) -> bool {
-        self.received.load(Ordering::Acquire) >= self.expected.load(Ordering::Acquire)
-            || now_ns >= self.deadline_ns.load(Ordering::Acquire)
-    }
-
-    pub fn received(&self) -> u64 {
-        self.received.load(Ordering::Acquire)
+    pub fn end_by(&self, deadline_ns: u64) {
+        self.deadline_ns.fetch_min(deadline_ns, Ordering::AcqRel);
     }
 }
 
@@ -80,7 +63,7 @@ pub struct WorkerPlan {
     pub records_per_request: u64,
     pub bytes_per_request: u64,
     pub consume_target: Option<Arc<ConsumeTarget>>,
-    /// Set when a worker had to stop early. The other workers stop too, because the result would be incomplete.
+    /// Set when a worker had to stop early. The other workers stop too, unless they have a `consume_target`.
     pub abort: Arc<AtomicBool>,
     /// How long before a scheduled send the worker stops sleeping and busy-polls, in nanoseconds. Applies only to
     /// open-loop runs.
@@ -129,15 +112,17 @@ impl<W: LoadWire> LoadWorker<W> {
     }
 
     fn is_finished(&mut self, now_ns: u64) -> bool {
+        if let Some(target) = &self.plan.consume_target {
+            let deadline_ns = target.deadline_ns.load(Ordering::Acquire);
+            let has_read_all = || self.conns.iter().all(|conn| conn.wire.has_read_all());
+            return deadline_ns < u64::MAX && (now_ns >= deadline_ns || has_read_all());
+        }
         if self.plan.abort.load(Ordering::Relaxed) {
             return true;
         }
-        if let Some(line) = &self.plan.consume_target {
-            return line.is_reached(now_ns);
-        }
         let has_enough = self.plan.records_max.is_some_and(|max| self.recorder.records_done >= max);
         if has_enough || self.conns.iter().all(LoadConnection::is_exhausted) {
-            self.source.stop();
+            self.source.stop(now_ns);
         }
         let is_over = self.source.is_over() || now_ns >= self.plan.window.end_ns;
         if !is_over {
@@ -149,15 +134,6 @@ impl<W: LoadWire> LoadWorker<W> {
             (self.source.owed() == 0 || has_given_up) && self.source.next_release_ns().is_none();
         let is_idle = has_sent_all && self.conns.iter().all(LoadConnection::is_idle);
         is_idle || now_ns >= self.plan.window.end_ns.saturating_add(self.plan.drain_ns)
-    }
-
-    fn publish_progress(&mut self) {
-        if let Some(line) = &self.plan.consume_target {
-            let done = std::mem::take(&mut self.recorder.records_done);
-            if done > 0 {
-                line.received.fetch_add(done, Ordering::AcqRel);
-            }
-        }
     }
 
     fn send(&mut self, conn: usize, now_ns: u64) -> bool {
@@ -201,7 +177,6 @@ impl<W: LoadWire> LoadWorker<W> {
             Ok(ReadState::Nothing) => Ok(false),
             Ok(read @ (ReadState::More | ReadState::Drained)) => {
                 self.conns[conn].take_answers(now, &mut self.recorder)?;
-                self.publish_progress();
                 Ok(read == ReadState::More)
             }
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {

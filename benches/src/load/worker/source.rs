@@ -1,7 +1,9 @@
 //! Decides which connection of a worker may send a new request, and when that request was due.
 
 use super::WorkerPlan;
+use crate::load::DueRequest;
 use crate::load::connection::RequestSupply;
+use crate::load::linger::Accumulators;
 use crate::load::recorder::MeasuredWindow;
 use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
 
@@ -21,12 +23,21 @@ pub struct LoadSource {
     /// open-loop runs.
     taken: Vec<u64>,
     is_stopped: bool,
+    /// With [`LoadPacing::Lingering`], this takes the place of `released` and `taken`.
+    accumulators: Option<Accumulators>,
 }
 
 impl LoadSource {
     /// Creates the source of a worker with `conns` connections.
     pub fn new(plan: &WorkerPlan, conns: usize) -> LoadSource {
+        let accumulators = match plan.pace {
+            LoadPacing::Lingering(schedule, rules) => {
+                Some(Accumulators::new(schedule, rules, plan.window.end_ns, conns))
+            }
+            LoadPacing::Closed | LoadPacing::Open(_) => None,
+        };
         LoadSource {
+            accumulators,
             pace: plan.pace,
             window: plan.window,
             stop_ns: if plan.consume_target.is_some() { u64::MAX } else { plan.window.end_ns },
@@ -45,12 +56,15 @@ impl LoadSource {
             LoadPacing::Open(schedule) if !self.is_over() => {
                 Some(schedule.due_ns(self.released)).filter(|due| *due < self.stop_ns)
             }
-            _ => None,
+            _ => self.accumulators.as_ref()?.next_ready_ns(),
         }
     }
 
     /// Takes the next request from the schedule if it is due, and returns the index of its connection.
     pub fn release(&mut self, now_ns: u64) -> Option<usize> {
+        if let Some(accumulators) = &mut self.accumulators {
+            return accumulators.release(now_ns);
+        }
         let due = self.next_release_ns()?;
         if due > now_ns {
             return None;
@@ -73,22 +87,26 @@ impl LoadSource {
     /// yet.
     pub fn owed(&self) -> u64 {
         match self.pace {
-            LoadPacing::Closed => 0,
             LoadPacing::Open(_) => self.released - self.taken.iter().sum::<u64>(),
+            _ => self.accumulators.as_ref().map_or(0, Accumulators::unfinished),
         }
     }
 
     /// Removes the oldest request from a connection's backlog, and returns the request's scheduled send time. `conn` is
     /// the connection's index.
     pub fn take_owed(&mut self, conn: usize) -> Option<u64> {
+        if let Some(accumulators) = &mut self.accumulators {
+            return Some(accumulators.take(conn, u64::MAX)?.due_ns);
+        }
         let (schedule, n) = self.owed_to(conn)?;
         self.taken[conn] += 1;
         Some(schedule.due_ns(n))
     }
 
     /// Ends the supply of new requests.
-    pub fn stop(&mut self) {
+    pub fn stop(&mut self, now_ns: u64) {
         self.is_stopped = true;
+        self.accumulators.iter_mut().for_each(|accumulators| accumulators.stop(now_ns));
     }
 
     fn owed_to(&self, conn: usize) -> Option<(OpenLoopSchedule, u64)> {
@@ -99,8 +117,8 @@ impl LoadSource {
 }
 
 impl RequestSupply for LoadSource {
-    fn next_due(&mut self, conn: usize, now_ns: u64) -> Option<u64> {
-        match self.pace {
+    fn next_due(&mut self, conn: usize, now_ns: u64) -> Option<DueRequest> {
+        let due_ns = match self.pace {
             LoadPacing::Closed => {
                 if self.is_over() || now_ns >= self.stop_ns {
                     return None;
@@ -110,9 +128,11 @@ impl RequestSupply for LoadSource {
                 {
                     *left -= 1;
                 }
-                Some(now_ns)
+                now_ns
             }
-            LoadPacing::Open(_) => self.take_owed(conn),
-        }
+            LoadPacing::Open(_) => self.take_owed(conn)?,
+            LoadPacing::Lingering(..) => return self.accumulators.as_mut()?.take(conn, now_ns),
+        };
+        Some(DueRequest { due_ns, gathered: None })
     }
 }

@@ -81,8 +81,7 @@ fn run_steered(
         let wire = EchoWire { address, message: vec![1; MESSAGE_BYTES].into() };
         let stream = TcpStream::connect(address).unwrap();
         let mut conn = LoadConnection::new(index, wire, stream, case.in_flight, 4096);
-        conn.steered =
-            steering.cloned().map(|run| SteeredPartition { run, partition: index, is_producer: true });
+        conn.steered = steering.cloned().map(|run| SteeredPartition { run, partition: index, reader: None });
         conn
     };
     let conns = (0..case.connections).map(conn).collect();
@@ -125,7 +124,7 @@ fn a_steered_open_loop_gives_up_its_backlog() {
     let pace = LoadPacing::Open(OpenLoopSchedule::new(1000.0, 1, 1, 0));
     let case = Case { pace, connections: 1, in_flight: 1, duration_ms: 100, quota: None };
     // The second answer comes after the stall, when it is too late for a third request.
-    let steering = RunSteering::new(1, 100, STALL.as_nanos() as u64 / 2);
+    let steering = RunSteering::new(1, 1, 100, STALL.as_nanos() as u64 / 2);
     let total = run_steered(server(1, u64::MAX), &case, Some(&steering));
     assert!(total.troubles.unanswered >= 98, "{}", total.troubles.unanswered);
 }

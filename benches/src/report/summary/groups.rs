@@ -53,7 +53,7 @@ impl RunConfig {
             mode: RunMode::Groups,
             label: args.output.label.clone(),
             started_unix_ms: unix_ms(),
-            brokers: args.brokers.clone(),
+            brokers: args.bootstrap.brokers.clone(),
             topic: args.topic.clone(),
             topic_config: Vec::new(),
             partitions,
@@ -70,6 +70,7 @@ impl RunConfig {
             warmup_s: args.warmup.as_secs_f64(),
             duration_s: Some(args.duration.as_secs_f64()),
             records: None,
+            shaping: Default::default(),
             groups: Some(GroupShape {
                 members: args.members,
                 groups: args.groups,

@@ -3,21 +3,68 @@
 pub mod groups;
 pub mod warnings;
 
+use std::time::Duration;
+
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 use self::groups::{GroupShape, GroupsReport};
-use self::warnings::RunWarning;
-use crate::cli::{BenchConsumeArgs, BenchProduceArgs, RunArgs, TargetArgs};
+use self::warnings::{RunWarning, WarningKind};
+use super::plot::micros;
+use super::unlike::RunTraits;
+use crate::cli::{BenchConsumeArgs, BenchProduceArgs, ContentArgs, RunArgs, TargetArgs};
 use crate::cpu::BenchHost;
 use crate::kafka::error_name;
 use crate::load::SECOND;
 use crate::load::recorder::TroubleCounts;
 use crate::readback::TopicFacts;
-use crate::results::RunResults;
+use crate::results::{RecordFaults, RunResults};
 use crate::units::{byte_rate, counted, grouped, nanos, size, unix_ms};
 
 pub const TOOL: &str = concat!("highwater-bench ", env!("CARGO_PKG_VERSION"));
+/// Goes up when the same flags give figures that cannot be compared with earlier ones. The manual lists the methods.
+pub const METHOD: usize = 2;
+
+/// The default of fields that earlier summaries lack.
+pub fn one() -> usize {
+    1
+}
+
+/// What the records contain, and how they become batches.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecordShaping {
+    pub linger_s: Option<f64>,
+    pub values_file: Option<String>,
+    pub keys: Option<u64>,
+}
+
+impl RecordShaping {
+    pub fn of(content: &ContentArgs, linger: Option<Duration>) -> RecordShaping {
+        RecordShaping {
+            linger_s: linger.map(|linger| linger.as_secs_f64()),
+            values_file: content.values.as_ref().map(|path| path.display().to_string()),
+            keys: content.keys.map(|count| count as u64),
+        }
+    }
+
+    pub fn traits(&self) -> RunTraits {
+        let none = || "none".to_owned();
+        vec![
+            ("linger", self.linger_s.map_or_else(none, |seconds| micros(seconds * 1e6))),
+            ("values", self.values_file.clone().unwrap_or("random".to_owned())),
+            ("keys", self.keys.map_or_else(none, |count| grouped(count as f64))),
+        ]
+    }
+
+    pub fn sentence(&self) -> String {
+        let linger = self.linger_s.map(|seconds| format!("The linger was {}. ", micros(seconds * 1e6)));
+        let values =
+            self.values_file.as_ref().map_or("were random".to_owned(), |file| format!("came from {file}"));
+        let keys = self.keys.map_or("no".to_owned(), |count| grouped(count as f64));
+        format!("{}The values {values}, with {keys} keys.", linger.unwrap_or_default())
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -66,6 +113,8 @@ pub struct RunConfig {
     pub warmup_s: f64,
     pub duration_s: Option<f64>,
     pub records: Option<f64>,
+    #[serde(flatten)]
+    pub shaping: RecordShaping,
     /// The parameters of a consumer group benchmark, or `None` for other benchmarks. In a group benchmark, each offset
     /// commit or heartbeat is reported as one "record".
     #[serde(default)]
@@ -78,7 +127,7 @@ impl RunConfig {
             mode,
             label,
             started_unix_ms: unix_ms(),
-            brokers: target.brokers.clone(),
+            brokers: target.bootstrap.brokers.clone(),
             topic: target.topic.clone(),
             topic_config: target.topic_config.clone(),
             partitions: 0,
@@ -95,6 +144,7 @@ impl RunConfig {
             warmup_s: run.warmup.as_secs_f64(),
             duration_s: run.duration.map(|duration| duration.as_secs_f64()),
             records: run.records,
+            shaping: RecordShaping::default(),
             groups: None,
         }
     }
@@ -108,9 +158,8 @@ impl RunConfig {
         RunConfig {
             partitions,
             rate: args.rate,
-            record_bytes: args.record_size,
+            shaping: RecordShaping::of(&args.content, args.linger),
             batch: args.batch,
-            in_flight: args.in_flight,
             acks: args.acks.name().to_owned(),
             idempotent: args.idempotent,
             fetch_bytes: if mode == RunMode::EndToEnd { args.fetch_size } else { 0 },
@@ -154,12 +203,15 @@ impl RunConfig {
             let (threads, record) = (counted(self.threads, "thread"), size(self.record_bytes as u64));
             return format!("embedded: {pace}, {threads}{window}, {partitions}, records of {record}");
         }
+        let linger = self.shaping.linger_s.map(|seconds| format!("linger {}, ", micros(seconds * 1e6)));
+        let up_to = if linger.is_some() { "up to " } else { "" };
         format!(
-            "{}: {pace}, {connections} with {} in flight, {partitions}, acks={}{}, batches of {} x {}",
+            "{}: {pace}, {connections} with {} in flight, {partitions}, acks={}{}, {}batches of {up_to}{} x {}",
             self.mode.name(),
             self.in_flight,
             self.acks,
             if self.idempotent { " idempotent" } else { "" },
+            linger.unwrap_or_default(),
             self.batch,
             size(self.record_bytes as u64)
         )
@@ -182,6 +234,9 @@ impl RunConfig {
                 "from the record's intended send time to its arrival at the consumer"
             }
             (RunMode::EndToEnd, false, _) => "from the record's send time to its arrival at the consumer",
+            (RunMode::Produce, ..) if self.shaping.linger_s.is_some() => {
+                "from when a record was due until its request was done"
+            }
             (RunMode::Produce, true, "0") => "from a request's intended send time until the kernel took it",
             (RunMode::Produce, false, "0") => "from a request's send time until the kernel took it",
             (_, true, _) => "from a request's intended send time to its acknowledgement",
@@ -272,8 +327,13 @@ pub struct TroubleReport {
     pub unanswered: u64,
     pub connections_lost: u64,
     pub foreign_records: u64,
-    /// Records of an end-to-end run that were acknowledged but did not reach the consumer.
-    pub missing_records: u64,
+    #[serde(flatten)]
+    pub faults: RecordFaults,
+    /// Answers with a `throttle_time_ms`, and the sum of those times.
+    #[serde(default)]
+    pub throttled: u64,
+    #[serde(default)]
+    pub throttled_ms: u64,
     /// Nodes that were down, or had a replica of the topic out of sync.
     #[serde(default)]
     pub degraded_nodes: u64,
@@ -320,11 +380,19 @@ pub struct SecondReport {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RunSummary {
     pub tool: String,
+    #[serde(default = "one")]
+    pub method: usize,
     pub host: BenchHost,
     pub config: RunConfig,
     #[serde(default)]
     pub topic: Option<TopicFacts>,
     pub throughput: Throughput,
+    /// The records that were acknowledged in all phases.
+    #[serde(default)]
+    pub acknowledged_records: u64,
+    /// The requests that were answered in the measured window, without the fetches of an end-to-end run.
+    #[serde(default)]
+    pub answered_requests: u64,
     pub latency: LatencyReport,
     /// The latency from a produce request's scheduled send time to its acknowledgement. Set only in end-to-end runs.
     pub ack_latency: Option<LatencyReport>,
@@ -390,17 +458,17 @@ impl RunSummary {
         let is_open = config.rate.is_some();
         let run = RunSummary {
             tool: TOOL.to_owned(),
+            method: METHOD,
             host: BenchHost::here(),
+            acknowledged_records: if config.mode == RunMode::Consume { 0 } else { outcome.acked },
+            answered_requests: outcome.answers.requests,
             topic: None,
             throughput,
             latency: LatencyReport::of(outcome.latencies()),
             ack_latency: outcome.arrivals.is_some().then(|| LatencyReport::of(&outcome.answers.latencies)),
             send_lag: is_open.then(|| LatencyReport::of(&outcome.answers.send_lag)),
             stalls: headline.stalls,
-            troubles: trouble_report(
-                &outcome.troubles,
-                outcome.received.map(|got| outcome.acked.saturating_sub(got)),
-            ),
+            troubles: trouble_report(&outcome.troubles),
             cpu,
             log_growth,
             groups: None,
@@ -426,6 +494,57 @@ impl RunSummary {
         self.config.label.clone().unwrap_or_else(|| self.config.mode.name().to_owned())
     }
 
+    /// Without idempotence, a producer's own retries repeat and reorder records, which is no fault of the broker.
+    pub fn has_faults(&self) -> bool {
+        let faults = self.troubles.faults;
+        match !self.config.idempotent && self.troubles.retried > 0 {
+            true => faults.lost + faults.damaged > 0,
+            false => faults.total() > 0,
+        }
+    }
+
+    /// Says what became of the records of an end-to-end run. Method 1 has not checked them.
+    pub fn verdict(&self) -> Option<String> {
+        let faults = self.troubles.faults;
+        let is_checked = self.config.mode == RunMode::EndToEnd && self.method > 1;
+        let mut verdict = faults.verdict(self.acknowledged_records, self.failure.is_none());
+        if faults.total() > 0 && !self.has_faults() {
+            verdict += ", as retries without idempotence allow";
+        }
+        (is_checked || faults.total() > 0).then_some(verdict)
+    }
+
+    /// Returns the records of a batch on average. A few more or fewer may arrive in a window than are acknowledged in it.
+    pub fn mean_batch(&self) -> f64 {
+        (self.throughput.records as f64 / self.answered_requests.max(1) as f64).min(self.config.batch as f64)
+    }
+
+    /// Returns what stands before a rate that the client has limited.
+    pub fn at_least(&self) -> &'static str {
+        let is_limited = self.warnings.iter().any(|warning| warning.kind == WarningKind::ClientLimited);
+        if is_limited && self.config.rate.is_none() { "at least " } else { "" }
+    }
+
+    pub fn traits(&self) -> RunTraits {
+        let config = &self.config;
+        let mut traits = vec![
+            ("their method of measuring", self.method.to_string()),
+            ("their command", config.mode.name().to_owned()),
+            ("the offered rate", config.rate.map_or("no limit".to_owned(), grouped)),
+            ("the records' size", size(config.record_bytes as u64)),
+            ("the batch", config.batch.to_string()),
+            ("connections", config.connections.to_string()),
+            ("requests in flight", config.in_flight.to_string()),
+            ("acks", config.acks.clone()),
+            ("idempotence", config.idempotent.to_string()),
+            ("partitions", config.partitions.to_string()),
+            ("the topic", self.topic.as_ref().map_or("not known".to_owned(), TopicFacts::line)),
+            ("the load generator's host", self.host.line()),
+        ];
+        traits.extend(config.shaping.traits());
+        traits
+    }
+
     /// Returns whether every request succeeded and all acknowledged records are in the log.
     pub fn is_clean(&self) -> bool {
         let troubles = &self.troubles;
@@ -433,7 +552,7 @@ impl RunSummary {
         self.failure.is_none()
             && troubles.failed == 0
             && troubles.unanswered == 0
-            && troubles.missing_records == 0
+            && !self.has_faults()
             && is_whole
     }
 
@@ -443,6 +562,7 @@ impl RunSummary {
         if let Some(label) = &self.config.label {
             lines[1] = format!("{label}: {}", lines[1]);
         }
+        lines.extend(self.verdict().map(|verdict| format!("records     {verdict}")));
         lines.extend(self.topic.iter().map(|topic| format!("topic       {}", topic.line())));
         let through = &self.throughput;
         let requests = match self.config.mode {
@@ -453,7 +573,8 @@ impl RunSummary {
             RunMode::Groups | RunMode::Embedded => String::new(),
         };
         lines.push(format!(
-            "throughput  {} {}/s   {}{requests}   over {}",
+            "throughput  {}{} {}/s   {}{requests}   over {}",
+            self.at_least(),
             grouped(through.records_per_s),
             self.config.unit(),
             byte_rate(through.bytes_per_s),
@@ -525,7 +646,7 @@ fn row(latency: &LatencyReport) -> String {
     latency.rows().map(|(name, value)| format!("{name} {}", us(value))).join("   ")
 }
 
-fn trouble_report(troubles: &TroubleCounts, missing: Option<u64>) -> TroubleReport {
+fn trouble_report(troubles: &TroubleCounts) -> TroubleReport {
     let errors = troubles.errors.iter();
     TroubleReport {
         errors: errors
@@ -536,7 +657,9 @@ fn trouble_report(troubles: &TroubleCounts, missing: Option<u64>) -> TroubleRepo
         unanswered: troubles.unanswered,
         connections_lost: troubles.connections_lost,
         foreign_records: troubles.foreign,
-        missing_records: missing.unwrap_or(0),
+        faults: RecordFaults::default(),
+        throttled: troubles.throttled,
+        throttled_ms: troubles.throttled_ms,
         degraded_nodes: 0,
     }
 }
@@ -554,7 +677,6 @@ impl TroubleReport {
             (self.unanswered, "not answered in time (in the latencies with their age)"),
             (self.connections_lost, "connections lost"),
             (self.foreign_records, "records of others on the topic"),
-            (self.missing_records, "records acknowledged but not received"),
             (self.degraded_nodes, "of the nodes down or out of sync"),
         ] {
             if count > 0 {

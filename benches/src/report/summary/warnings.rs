@@ -1,8 +1,10 @@
 //! Says when the figures of a run do not mean what they seem to.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
-use super::RunSummary;
+use super::{RunMode, RunSummary};
 use crate::readback::TopicFacts;
 use crate::units::{counted, grouped, named, nanos};
 
@@ -31,6 +33,7 @@ pub enum WarningKind {
     Errors,
     Unsteady,
     OtherRun,
+    Throttled,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,6 +46,7 @@ pub fn of(run: &RunSummary) -> Vec<RunWarning> {
     let all = [
         (WarningKind::RateNotHeld, rate_not_held(run)),
         (WarningKind::ClientLimited, client_saturated(run).or_else(|| client_late(run))),
+        (WarningKind::Throttled, throttled(run.troubles.throttled)),
         (WarningKind::TooShort, too_short(run)),
     ];
     run.topic.iter().flat_map(of_topic).chain(those_with_text(all)).collect()
@@ -86,19 +90,60 @@ pub fn of_topic(topic: &TopicFacts) -> Vec<RunWarning> {
     ])
 }
 
-fn rate_not_held(run: &RunSummary) -> Option<String> {
-    let (rate, reached) = (run.config.rate?, &run.throughput);
-    // The last batch of each thread may fall just outside of the window.
-    let records = reached.records + (run.config.batch.max(1) * run.config.threads) as u64;
-    ((records as f64) < HELD * rate * reached.window_s).then(|| {
+pub fn throttled(answers: u64) -> Option<String> {
+    (answers > 0).then(|| {
         format!(
-            "The rate was not held: {} of {} {}/s. The latencies are those of a queue that grows with the run's length; \
-             lower --rate",
-            grouped(reached.records_per_s),
-            grouped(rate),
-            run.config.unit()
+            "The brokers asked for a pause in {} answers, for a quota or as backpressure",
+            grouped(answers as f64)
         )
     })
+}
+
+/// Returns how many requests each connection of an open loop sends in a second.
+pub fn requests_per_second(rate: f64, batch: usize, linger: Option<Duration>, connections: usize) -> usize {
+    let records = rate / connections.max(1) as f64;
+    let batch = linger.map_or(batch as f64, |linger| (records * linger.as_secs_f64()).min(batch as f64));
+    (records / batch.max(1.0)).ceil() as usize
+}
+
+fn rate_not_held(run: &RunSummary) -> Option<String> {
+    let (config, reached) = (&run.config, &run.throughput);
+    let rate = config.rate?;
+    // The last batches may fall just outside of the window.
+    let slack = match config.shaping.linger_s {
+        Some(linger_s) => {
+            (rate * linger_s).min((config.batch * config.connections) as f64) + config.connections as f64
+        }
+        None => (config.batch.max(1) * config.threads) as f64,
+    };
+    if reached.records as f64 + slack >= HELD * rate * reached.window_s {
+        return None;
+    }
+    let held = run.seconds.iter().filter(|second| second.records_per_s + slack >= HELD * rate).count();
+    let linger = config.shaping.linger_s.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let is_narrow = matches!(config.mode, RunMode::Produce | RunMode::EndToEnd)
+        && config.in_flight < requests_per_second(rate, config.batch, linger, config.connections);
+    let why = if 2 * held > run.seconds.len() {
+        format!(
+            "It was held in {held} of {} seconds, so look for a stall in the rate over time",
+            run.seconds.len()
+        )
+    } else if run.troubles.throttled == 0 && is_narrow {
+        let flags =
+            if config.idempotent { "--connections or --batch" } else { "--in-flight or --connections" };
+        format!(
+            "{} in flight on a connection may be too few; raise {flags}",
+            counted(config.in_flight, "request")
+        )
+    } else {
+        "The latencies are those of a queue that grows with the run's length; lower --rate".to_owned()
+    };
+    Some(format!(
+        "The rate was not held: {} of {} {}/s. {why}",
+        grouped(reached.records_per_s),
+        grouped(rate),
+        config.unit()
+    ))
 }
 
 fn client_saturated(run: &RunSummary) -> Option<String> {
@@ -123,7 +168,10 @@ fn client_late(run: &RunSummary) -> Option<String> {
 
 fn too_short(run: &RunSummary) -> Option<String> {
     // The records of one batch are one sample, although an end-to-end run counts each.
-    let requests = run.ack_latency.as_ref().unwrap_or(&run.latency).count;
+    let requests = match run.config.shaping.linger_s {
+        Some(_) => run.answered_requests,
+        None => run.ack_latency.as_ref().unwrap_or(&run.latency).count,
+    };
     let (name, one_in) = PERCENTILES.into_iter().find(|(_, one_in)| requests < TAIL_MIN * one_in)?;
     Some(format!(
         "The run was too short for percentiles from {name} on: it has {} requests, and {name} needs {}",
@@ -155,6 +203,19 @@ mod tests {
         assert_eq!(kinds(|run| run.throughput.records = 99_000), []);
         assert_eq!(kinds(|run| run.throughput.records = 90_000), [RateNotHeld]);
         assert_eq!(kinds(|run| (run.throughput.records, run.config.batch) = (90_000, 10_000)), []);
+    }
+
+    #[test]
+    fn a_missed_rate_is_put_down_to_a_stall_the_window_or_a_queue() {
+        let why = |slow_seconds: usize, in_flight| {
+            let mut run = summary("late");
+            (run.throughput.records, run.config.in_flight) = (50_000, in_flight);
+            run.seconds[..slow_seconds].iter_mut().for_each(|second| second.records_per_s = 5000.0);
+            rate_not_held(&run).unwrap()
+        };
+        assert!(why(2, 1).contains("held in 8 of 10 seconds"));
+        assert!(why(10, 1).contains("raise --in-flight"));
+        assert!(why(10, 10_000).contains("a queue that grows"));
     }
 
     #[test]

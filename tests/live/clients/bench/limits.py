@@ -111,6 +111,7 @@ def starved_client(trial):
     bench = trial.launch()
     trial.starve(bench)
     trial.expect(bench, "generator", None)
+    assert "top rate    at least" in trial.printed
 
 
 def stopped_node(trial):
@@ -133,6 +134,26 @@ def killed_node(trial):
     trial.nodes[WEAK].kill()
     summary = trial.finish(bench)
     assert summary["ladder"] and f"without node {WEAK}" in summary["warnings"][0]["text"]
+
+
+def silent_leader(trial):
+    """The node stops amid a step, with its sockets open. Its producers and consumers must follow the new leaders."""
+    trial.start()
+    bench = after("top rate", trial.launch())
+    before = trial.nodes[WEAK].metric("appended_bytes_total")
+    wait_for("the next step's load", lambda: trial.nodes[WEAK].metric("appended_bytes_total") != before)
+    trial.nodes[WEAK].process.send_signal(signal.SIGSTOP)
+    trial.stack.callback(trial.nodes[WEAK].kill)
+    summary = trial.finish(bench)
+    assert summary["ladder"] and summary["totals"]["missing_records"] == 0
+
+
+def narrow_client_link(trial):
+    trial.start()
+    launcher = trial.network.launcher(CLIENT)
+    narrow = "tc qdisc replace dev eth0 root tbf rate 20mbit burst 32k latency 50ms"
+    subprocess.run([*launcher, *narrow.split()], check=True)
+    trial.expect(trial.launch(launcher), "client-link", None)
 
 
 def silent_broker(trial):
@@ -185,7 +206,7 @@ def interrupted(trial):
     bench = after("top rate", trial.launch())
     bench.send_signal(signal.SIGINT)
     assert trial.finish(bench, status=1)["failure"] == "interrupted"
-    assert "not counting an unfinished step" in trial.printed
+    assert "some may not have been read" in trial.printed
 
 
 def interrupted_twice(trial):
@@ -226,9 +247,10 @@ def missing_replica(trial):
     assert (summary["topic"]["replicas"], summary["topic"]["in_sync_min"], summary["troubles"]["degraded_nodes"]) == (3, 2, 1)
 
 
-WEAKNESSES = (narrow_link, capped_disk, starved_node, starved_client, stopped_node, killed_node, silent_broker, far_client)
+WEAKNESSES = (narrow_link, narrow_client_link, capped_disk, starved_node, starved_client, far_client)
+OUTAGES = (stopped_node, killed_node, silent_leader, silent_broker)
 ENDS = (out_of_time, interrupted, interrupted_twice, lost_terminal)
-CASES = {case.__name__: case for case in (*WEAKNESSES, *ENDS, admin_with_login, idle_partitions, missing_replica)}
+CASES = {case.__name__: case for case in (*WEAKNESSES, *OUTAGES, *ENDS, admin_with_login, idle_partitions, missing_replica)}
 
 
 def main():
@@ -248,7 +270,7 @@ def main():
         print(f"left out: weak hosts need network namespaces, and root to make them ({why})")
         return
     for name in options.cases or CASES:
-        network = FarNetwork(CLIENT) if CASES[name] is far_client else Network(3)
+        network = FarNetwork(CLIENT) if CASES[name] in (far_client, narrow_client_link) else Network(3)
         with contextlib.closing(network), contextlib.ExitStack() as stack:
             CASES[name](Trial(name, options, network, stack))
         print(f"ok      {name}", flush=True)
