@@ -6,6 +6,8 @@ Each timeout is longer than a run, and a story asks again where Kafka works in t
 
 import io
 import struct
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 from invent import batch_of
 from wire import LONG_MS, Broker, read_varint, wait_for
@@ -519,7 +521,44 @@ def refusal_that_ends(stage):
     produce("a gap", 3)
 
 
+def fetch_waits(stage: Stage) -> None:
+    """Notes which fetches sit out their wait. Partition 0 has four batches of 74 bytes, and partition 1 is idle."""
+    wait_ms, large = 3000, 1 << 20
+    for _ in range(4):
+        stage.produce(1)
+
+    def fetch(offsets: dict[int, int], least: int, each: int = large, **odd: int) -> dict[str, object]:
+        partitions = [{"Partition": index, "FetchOffset": offset, "PartitionMaxBytes": each} for index, offset in offsets.items()]
+        request = {"MaxWaitMs": wait_ms, "MinBytes": least, "MaxBytes": large} | odd
+        began = time.monotonic()
+        response = stage.call("Fetch", Broker(stage.broker.port), Topics=[{"TopicId": stage.name, "Partitions": partitions}], **request)
+        has_waited = time.monotonic() - began > 0.9 * wait_ms / 1000
+        answered = [each for topic in response["Responses"] for each in topic["Partitions"]]
+        # Kafka also sends the beginning of the batch that a limit cuts.
+        return {"HasWaited": has_waited, "Batches": sum(len(each["Records"] or b"") // 74 for each in answered)}
+
+    both = {0: 0, 1: 0}
+    with ThreadPoolExecutor(16) as pool:
+        fetches = {
+            "nothing to read": pool.submit(fetch, {0: 4, 1: 0}, 1),
+            "no minimum": pool.submit(fetch, {0: 4, 1: 0}, 0),
+            "no partitions": pool.submit(fetch, {}, 1),
+            "the minimum": pool.submit(fetch, both, 296),
+            "a byte too few": pool.submit(fetch, both, 297),
+            "a byte too few, committed": pool.submit(fetch, both, 297, IsolationLevel=1),
+            "beyond the end": pool.submit(fetch, {0: 9, 1: 0}, 1),
+            "an unknown partition": pool.submit(fetch, {1: 0, 7: 0}, 1),
+            "cut at the minimum by the partition's limit": pool.submit(fetch, both, 200, 200),
+            "cut at the minimum by the response's limit": pool.submit(fetch, both, 200, MaxBytes=200),
+            "cut below the minimum by the partition's limit": pool.submit(fetch, both, 1000, 200),
+            "cut below the minimum by the response's limit": pool.submit(fetch, both, 1000, MaxBytes=200),
+            "a first batch above the limit": pool.submit(fetch, both, 50, 10),
+        }
+    for step, answer in fetches.items():
+        stage.note(step, "Wait", answer.result())
+
+
 # Each story, and the versions that it uses instead of the latest.
 STORIES = [(story, {}) for story in (classic_group, static_members, consumer_group, both_protocols, group_settings, share_group,
-                                     share_sessions, acknowledgements, dead_letters, refusal_that_ends)]
+                                     share_sessions, acknowledgements, dead_letters, refusal_that_ends, fetch_waits)]
 STORIES += [(story, OLD) for story in (classic_group, consumer_group, acknowledgements, dead_letters)]

@@ -1,6 +1,6 @@
 //! Handles Fetch requests by reading from the shards that own the partitions. The response is sent when there are
-//! enough bytes, when a partition has an error, or when the client's maximum wait is over. The session also ends the
-//! wait when another kind of request arrives. Record bytes are sent without being copied.
+//! enough bytes, when a limit has cut a read short, when a partition has an error, or when the client's maximum wait is
+//! over. The session also ends the wait when another kind of request arrives. Record bytes are sent without being copied.
 //!
 //! Clients read from leaders, unless they send their rack (KIP-392). For a client that sends its rack:
 //!
@@ -72,7 +72,7 @@ pub(super) struct PendingFetch {
     ///
     /// - A partition has an error.
     /// - The client is redirected to a preferred read replica.
-    /// - A partition has more records than the request's byte limits allow.
+    /// - A partition has more records than the request's byte limits allow, or than one read returns.
     complete: bool,
     hint_wait: MetadataWait,
 }
@@ -281,7 +281,9 @@ impl PendingFetch {
                 partition.high_watermark = out.high_watermark.wire();
                 partition.log_start = out.log_start.wire();
                 partition.preferred = out.nearer;
-                self.complete |= out.nearer.is_some();
+                // A shard watches unless the read has the minimum, has reached a limit, or has left records behind. More
+                // records could then add nothing to this partition's part.
+                self.complete |= out.nearer.is_some() || !out.watching;
                 self.held += partition.held;
                 // The first batch may be larger than the limit of the read, if it had to be returned whole.
                 self.budget = self.budget.saturating_sub(partition.held);

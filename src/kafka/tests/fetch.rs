@@ -123,6 +123,17 @@ fn bytes_of_all_partitions_together_reach_min_bytes() {
 }
 
 #[test]
+fn a_read_that_a_limit_has_cut_short_ends_the_wait_beside_an_idle_partition() {
+    let mut client = Client::new();
+    client.request(12, 1, &FetchRequest { min_bytes: 1000, ..request(12, &[(0, 0), (1, 0)]) });
+    let ops = client.take_ops();
+    client.answer(ops[0].token, read_out(99, &[&[7; 990]], false));
+    client.answer(ops[1].token, read_out(0, &[], true));
+    assert_eq!(records(&client.response::<FetchRequest>(12).1), [&[7; 990][..], b""]);
+    assert!(client.timers.is_empty());
+}
+
+#[test]
 fn a_fetch_that_may_not_wait_watches_nothing() {
     for (max_wait_ms, min_bytes) in [(0, 1), (500, 0), (-1, 1), (500, -1)] {
         let mut client = Client::new();
