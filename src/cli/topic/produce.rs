@@ -214,6 +214,7 @@ impl ConsoleProducer<'_> {
             unsent.insert(*index, (std::mem::take(batch).finish(Attributes(0), Some(*next)), records));
             next.base_sequence.0 = (next.base_sequence.0 + records) & i32::MAX.cast_unsigned();
         }
+        let mut full_since = None;
         self.router.retry(|router| {
             for group in router.by_leader(unsent.keys().copied()) {
                 let data = |index: &i32| {
@@ -235,7 +236,7 @@ impl ConsoleProducer<'_> {
                 for result in results.clone().filter(|result| result.error_code == 0) {
                     self.written += unsent.remove(&result.index).map_or(0, |(_, records)| u64::from(records));
                 }
-                results.try_for_each(|p| router.check(p.index, p.error_code, p.error_message.as_deref()))?;
+                results.try_for_each(|p| router.check_produced(p, &mut full_since))?;
             }
             if unsent.is_empty() {
                 Ok(())

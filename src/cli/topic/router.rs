@@ -1,9 +1,12 @@
 //! Connections to the leaders of one topic, for commands that must survive leader changes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use highwater_metadata::collect::Collect as _;
 use highwater_shards::ids::Offset;
+use highwater_shards::reactor::clock;
+use highwater_shards::time::Instant;
 
 use super::{LeaderAddress, leaders, metadata};
 use crate::connect::KafkaConnection;
@@ -16,11 +19,13 @@ use highwater_kafka::api::Call;
 use highwater_kafka::errors::ErrorCode;
 use highwater_kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use highwater_kafka::messages::metadata::MetadataResponse;
+use highwater_kafka::messages::produce::PartitionProduceResponse;
 use highwater_node::api::{Records, fetched};
 
 /// Produce and Fetch identify topics by name up to this version. Later versions use topic ids.
 const LAST_VERSION_WITH_NAMES: i16 = 12;
 const FETCH_BYTES: i32 = 1 << 20;
+const FULL_DISK_WAIT: Duration = Duration::from_secs(2);
 
 /// These errors are worth a retry: they stop once a leader is elected or a replica comes back.
 const RETRIABLE: [ErrorCode; 7] = [
@@ -166,6 +171,22 @@ impl<'a> LeaderRouter<'a> {
         };
         let why = refusal_message(code, message);
         Err(Failure::new(status, format!("{}:{partition}: {why}", self.target.topic)))
+    }
+
+    /// Like [`Self::check`], for records that were sent. In a cluster, a full disk is worth retries for a moment, because
+    /// its leader may pass the lead on. `full_since` keeps the time of the first such refusal.
+    pub fn check_produced(
+        &self,
+        result: &PartitionProduceResponse,
+        full_since: &mut Option<Instant>,
+    ) -> Result<(), Failure> {
+        self.check(result.index, result.error_code, result.error_message.as_deref()).map_err(|failure| {
+            let now = clock::now();
+            let may_pass = result.error_code == ErrorCode::KafkaStorageError.wire()
+                && self.brokers.len() > 1
+                && now < *full_since.get_or_insert(now) + FULL_DISK_WAIT.min(self.node.timeout() / 2);
+            if may_pass { Failure::new(ExitStatus::Unreachable, failure.message) } else { failure }
+        })
     }
 
     /// Runs `attempt`, and retries it with fresh metadata as long as it fails with `Unreachable`. Gives up at the

@@ -33,6 +33,8 @@ use crate::stop::{AcceptedWork, SharedOutcome, Undone};
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(10);
+/// A leader whose disk is full passes the lead on within this time, if other replicas have room.
+const FULL_DISK_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) struct TopicWriter {
     name: Arc<str>,
@@ -274,6 +276,7 @@ impl Attempt {
 
     /// Repeats an append until it is stored. Returns the last refusal if that is lasting, or the time is up.
     async fn append(&self, topic: &TopicWriter, index: u32, batch: &Bytes) -> Result<Option<PartitionError>> {
+        let mut full_since = None;
         loop {
             let deadline = self.until.min(self.env.now() + REQUEST_TIMEOUT);
             let append = Op::Append { acks: Acks::All, deadline, records: batch.clone() };
@@ -291,10 +294,13 @@ impl Attempt {
                 _ => PartitionError::TimedOut,
             };
             let refusal = Error::from(error);
-            if !refusal.is_retriable() || refusal.kind() == ErrorKind::StorageFull {
+            let now = self.env.now();
+            let stays_full = refusal.kind() == ErrorKind::StorageFull
+                && now >= (*full_since.get_or_insert(now) + FULL_DISK_WAIT).min(self.until);
+            if !refusal.is_retriable() || stays_full {
                 return Ok(Some(error));
             }
-            if self.env.now() >= self.until {
+            if now >= self.until {
                 return Ok(Some(PartitionError::TimedOut));
             }
             self.env.sleep(RETRY).await;

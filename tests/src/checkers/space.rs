@@ -3,6 +3,7 @@
 //! - A node's own writes leave room for internal topics and for the work that frees space.
 //! - An evacuation copies at most one journal file's worth before it frees what it has copied.
 //! - A node whose disk keeps refusing writes counts as full and names the cause, whatever free space is reported.
+//! - One node's full disk does not stop the producers while the other replicas are in sync and have room.
 //! - After a deletion the space returns, and producers go on.
 //! - At rest, a node's dead bytes are at most a quarter of its live ones, and the node knows them.
 
@@ -21,6 +22,7 @@ use crate::sent_batches::SentBatches;
 pub const ROOM: &str = "room";
 pub const BUDGET: &str = "budget";
 pub const REFUSAL: &str = "refusal";
+pub const OUTAGE: &str = "outage";
 pub const FREEING: &str = "freeing";
 pub const DEAD_BYTES: &str = "dead bytes";
 
@@ -32,6 +34,8 @@ pub const REST_MAX: Duration = Duration::from_secs(100);
 const INTERNAL_REFUSALS_MAX: u32 = 10;
 /// A node may take this many seconds of refusals to name their cause.
 const UNNAMED_SECONDS_MAX: u32 = 2;
+/// Each partition refuses a record before its lead passes on, and some get their next record later than others.
+const NEEDLESS_SECONDS_MAX: u32 = 3;
 
 /// The bytes in the files of a node's segments.
 #[derive(Clone, Copy, Debug, Default)]
@@ -153,6 +157,16 @@ pub fn check_refusal(node: NodeId, limit: Shortage, unnamed_seconds: u32) -> Che
             REFUSAL,
             format!("node {node} has not said for {unnamed_seconds} s that {limit}"),
         ));
+    }
+    Ok(())
+}
+
+/// Checks for how many seconds in a row the full disk of `node` has stopped producers, although the others had room.
+pub fn check_outage(node: NodeId, needless_seconds: u32) -> CheckResult {
+    if needless_seconds > NEEDLESS_SECONDS_MAX {
+        let what =
+            format!("producers are refused for {needless_seconds} s, although only node {node} is full");
+        return Err(broken(OUTAGE, what));
     }
     Ok(())
 }

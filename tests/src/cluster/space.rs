@@ -29,6 +29,8 @@ const PRODUCERS: u32 = 2;
 pub struct SpaceScenario {
     /// The size of each node's disk.
     pub disk_bytes: u64,
+    /// Whether only the first node's disk has that size. The others then have room for all records.
+    pub has_one_small_disk: bool,
     /// Whether the large topic is deleted. If not, retention alone has to keep the disks free.
     pub has_deletion: bool,
     /// The deletion is due when a disk holds this much, or with `None` when a producer is refused.
@@ -50,6 +52,8 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
     let (r, ms) = (&mut Rng::new(seed, "space", 0), Duration::from_millis);
     let number = seed - SPACE_FROM;
     let (nodes, shards): (usize, u16) = (*r.pick(&[1, 3]), *r.pick(&[1, 2]));
+    let has_one_small_disk = number % 25 == 5;
+    let nodes = if has_one_small_disk { 3 } else { nodes };
     // The floor and the journals leave about two thirds of such a disk to the segments.
     let disk_bytes = (20 + 16 * u64::from(shards) + r.below(8)) * u64::from(FILE_BYTES);
     let has_deletion = number % 5 != 4;
@@ -76,10 +80,13 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
     }
     let space = SpaceScenario {
         disk_bytes,
+        has_one_small_disk,
         has_deletion,
         fill_bytes: fill_percent.map(|percent: u64| disk_bytes * percent / 100),
-        // The checker of refusals needs some seconds of them.
-        deletion_delay: ms(r.range(1000..3000) + hidden_limit.map_or(0, |_| 3000)),
+        // The checkers of refusals need some seconds of them.
+        deletion_delay: ms(r.range(1000..3000)
+            + hidden_limit.map_or(0, |_| 3000)
+            + 5000 * u64::from(has_one_small_disk)),
         has_other_program,
         hidden_limit,
         retention_bytes: has_retention.then(|| disk_bytes / r.range(retentions_per_disk)),

@@ -97,7 +97,7 @@ impl<B: SimNodeBuilder> SimNode<B> {
         };
         Self {
             hosts: (0..config.shards[node]).map(host).collect(),
-            volume: config.space.as_ref().map(Volume::new),
+            volume: config.space.as_ref().map(|run| Volume::new(run, node)),
             holder: None,
             scheduled_crash: config.crash_at.filter(|_| node == 0),
             returns_at_once: false,

@@ -8,6 +8,7 @@ use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::log::disk::SegmentName;
 use highwater_shards::log::room::Shortage;
 use highwater_shards::log::storage::space::DiskSpace;
+use highwater_shards::mail::Assignment;
 use highwater_shards::time::Instant;
 
 use super::nodes::SimNode;
@@ -41,6 +42,9 @@ pub(super) struct Volume {
     inodes: Option<usize>,
     /// The steps in a row in which a hidden limit has refused this incarnation, and it has not said so.
     unnamed_steps: u32,
+    /// The refusals of producers up to the last step, and the steps in a row with some that other nodes could have spared.
+    refusals: u64,
+    needless_steps: u32,
     /// What the other program has taken.
     foreign_bytes: u64,
     /// Whether the other program also takes the space that becomes free.
@@ -52,8 +56,9 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    pub fn new(run: &SpaceScenario) -> Self {
-        Self { bytes: run.disk_bytes, is_quota: run.hidden_limit == Some(Shortage::Quota), ..Self::default() }
+    pub fn new(run: &SpaceScenario, node: usize) -> Self {
+        let bytes = run.disk_bytes * if run.has_one_small_disk && node > 0 { 4 } else { 1 };
+        Self { bytes, is_quota: run.hidden_limit == Some(Shortage::Quota), ..Self::default() }
     }
 }
 
@@ -177,7 +182,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let mut used_max = 0;
         for (at, node) in self.nodes.iter_mut().enumerate() {
             let free = node.free_bytes().expect("each disk has a size");
-            used_max = used_max.max(run.disk_bytes - free);
+            used_max = used_max.max(run.disk_bytes.saturating_sub(free));
             if self.net.node(at).up {
                 node.tend_reserve(free);
             }
@@ -190,6 +195,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             if self.counts.disks_filled_by_another == 0 && run.hidden_limit.is_none() {
                 space::check_room(node_id(at), node.hosts.iter().any(|host| host.disk.has_run_out))?;
             }
+        }
+        if run.has_one_small_disk {
+            self.check_one_small_disk()?;
         }
         match self.space_stage {
             SpaceStage::Filling => {
@@ -223,6 +231,17 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             SpaceStage::DeletingAt(_) | SpaceStage::Freeing | SpaceStage::Done => {}
         }
         Ok(())
+    }
+
+    fn check_one_small_disk(&mut self) -> CheckResult {
+        let has_room_in_isr = |it: &Assignment| [1, 2].iter().all(|&node| it.isr.contains(&node_id(node)));
+        let could_go_on = (0..3).all(|node| self.net.runs(node, self.now))
+            && self.committed_assignments().is_some_and(|all| all.values().all(has_room_in_isr));
+        let volume = self.nodes[0].volume.as_mut().expect("each disk has a size");
+        let refusals = self.counts.appends_without_space;
+        let has_refused = std::mem::replace(&mut volume.refusals, refusals) < refusals;
+        volume.needless_steps = if has_refused && could_go_on { volume.needless_steps + 1 } else { 0 };
+        space::check_outage(node_id(0), volume.needless_steps)
     }
 
     /// Takes all free inodes in a run that lacks them.

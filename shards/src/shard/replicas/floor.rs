@@ -21,6 +21,8 @@ pub struct FullFollowers {
     bypassing: BTreeSet<Slot>,
     /// Those of them whose ISR has yet to shrink.
     to_shrink: Vec<Slot>,
+    /// The partitions that have just refused a record because this node's own disk is full.
+    to_hand_over: Vec<Slot>,
 }
 
 impl FullFollowers {
@@ -51,6 +53,27 @@ impl FullFollowers {
         self.to_shrink.pop()
     }
 
+    /// Returns the next partition whose lead should pass to a follower with room (rule R75).
+    pub fn pop_to_hand_over(&mut self) -> Option<Slot> {
+        self.to_hand_over.pop()
+    }
+
+    /// Whether the partition could take records if a member of its ISR with room led it.
+    pub fn has_room_in_isr(&self, core: &ReplicaCore, slot: Slot) -> bool {
+        let partition = &core.partitions[slot];
+        let is_full = |node| match node == partition.node() {
+            true => core.storage.is_below_floor(),
+            false => self.nodes.contains_key(&node),
+        };
+        partition.can_do_without(is_full) == Some(true)
+    }
+
+    /// Has the partition go on without its full followers.
+    pub fn bypass(&mut self, slot: Slot) {
+        self.bypassing.insert(slot);
+        self.to_shrink.push(slot);
+    }
+
     /// Refuses new records if this node is below its floor, or a follower that the ISR cannot do without.
     #[inline]
     pub(super) fn check_floor(&mut self, core: &ReplicaCore, slot: Slot) -> Result<(), PartitionError> {
@@ -59,20 +82,20 @@ impl FullFollowers {
             return Ok(());
         }
         if is_below_floor {
+            if self.to_hand_over.last() != Some(&slot) && self.has_room_in_isr(core, slot) {
+                self.to_hand_over.push(slot);
+            }
             return Err(PartitionError::StorageFull);
         }
         match core.partitions[slot].can_do_without(|node| self.nodes.contains_key(&node)) {
             Some(false) => return Err(PartitionError::StorageFull),
-            Some(true) => {
-                self.bypassing.insert(slot);
-                self.to_shrink.push(slot);
-            }
+            Some(true) => self.bypass(slot),
             None => {}
         }
         Ok(())
     }
 
-    /// Whether a follower outside the ISR has to wait for room before it catches up.
+    /// Whether a follower has to wait for room before it catches up or leads.
     pub fn lacks_room_for(&self, core: &ReplicaCore, node: NodeId, id: PartitionId) -> bool {
         self.nodes.contains_key(&node) && !ignores_floor(core, id)
     }

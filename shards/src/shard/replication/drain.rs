@@ -1,4 +1,4 @@
-//! Drains a leader before a planned change (rules R67 and R68).
+//! Drains a leader before a planned change (rules R67 and R68), or because its disk is full (rule R75).
 //!
 //! The leader first lets the successor come close while it still takes records, so that producers wait only for the
 //! last of them. It then pauses appends, and asks for the change once the successor has the whole log.
@@ -38,6 +38,15 @@ struct Drain {
     epoch: LeaderEpoch,
     succession: Succession,
     stage: DrainStage,
+    cause: DrainCause,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum DrainCause {
+    /// The metadata names the successor.
+    Planned,
+    /// This leader has chosen it. Any new assignment ends the drain, and the next refused record begins another.
+    FullDisk,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -83,10 +92,12 @@ impl Drains {
         let (partition, epoch) = (assignment.partition, assignment.leader_epoch);
         let announced = self.announced.remove(&partition);
         let known = self.all.get(&slot).filter(|drain| drain.epoch == epoch);
-        let stage = match known.map(|drain| drain.stage) {
-            Some(DrainStage::Requested(request)) if request.partition_epoch == assignment.partition_epoch => {
-                return;
-            }
+        if let Some(DrainStage::Requested(request)) = known.map(|drain| drain.stage)
+            && request.partition_epoch == assignment.partition_epoch
+        {
+            return;
+        }
+        let stage = match known.filter(|drain| drain.cause == DrainCause::Planned).map(|drain| drain.stage) {
             Some(DrainStage::Requested(_)) => DrainStage::paused(core, replicas.partitions[slot].log_end()),
             Some(stage) => stage,
             None => {
@@ -95,7 +106,32 @@ impl Drains {
             }
         };
         let Some(succession) = announced else { return self.end(core, replicas, slot) };
-        self.all.insert(slot, Drain { partition, epoch, succession, stage });
+        self.all.insert(slot, Drain { partition, epoch, succession, stage, cause: DrainCause::Planned });
+        self.step(core, health, replicas, slot);
+    }
+
+    /// Begins to pass the lead to the member of the ISR with room that lacks least, unless a change is under way.
+    pub fn begin_for_full_disk(
+        &mut self,
+        core: &mut ReplicationCore,
+        health: FollowerHealth<'_>,
+        replicas: &mut Replicas,
+        slot: Slot,
+    ) {
+        let Some(partition) = replicas.partitions.get(slot).filter(|_| !self.has(slot)) else { return };
+        let (Some(epoch), Some(in_sync)) = (partition.leads(), partition.in_sync()) else { return };
+        let fit = in_sync
+            .followers(core.now, partition.log_end())
+            .filter(|it| it.in_sync && may_relieve_leader(core, health, replicas, slot, it.node));
+        let Some(best) = fit.min_by_key(|it| it.records) else { return };
+        let drain = Drain {
+            partition: partition.id,
+            epoch,
+            succession: Succession::new(Some(best.node), Vec::new(), false),
+            stage: DrainStage::Due(core.now),
+            cause: DrainCause::FullDisk,
+        };
+        self.all.insert(slot, drain);
         self.step(core, health, replicas, slot);
     }
 
@@ -152,6 +188,17 @@ impl Drains {
         slot: Slot,
     ) {
         let Some(drain) = self.all.get(&slot) else { return };
+        if let Some(to) = drain.succession.to.filter(|_| !matches!(drain.stage, DrainStage::Requested(_))) {
+            if drain.cause == DrainCause::FullDisk && !may_relieve_leader(core, health, replicas, slot, to) {
+                return self.end(core, replicas, slot);
+            }
+            // Once it has left the ISR, the metadata names another successor or none.
+            if awaits_room(replicas, slot, &drain.succession)
+                && replicas.full_followers.has_room_in_isr(replicas, slot)
+            {
+                replicas.full_followers.bypass(slot);
+            }
+        }
         let (partition, mut stage) = (&replicas.partitions[slot], drain.stage);
         let (id, epoch, early_acked_end) = (drain.partition, drain.epoch, partition.early_acked_end);
         if partition.leads() != Some(epoch) {
@@ -173,7 +220,7 @@ impl Drains {
         }
         let is_drained =
             matches!(stage, DrainStage::Paused { end, .. } if has_reached(end.max(early_acked_end)));
-        let successor = drain.succession.to;
+        let (successor, cause) = (drain.succession.to, drain.cause);
         self.all.get_mut(&slot).expect("it was just found").stage = stage;
         let timer = ReplicationTimer::Drain(slot);
         match stage {
@@ -185,9 +232,19 @@ impl Drains {
             }
             DrainStage::Requested(_) => replicas.pause(id, epoch),
         }
-        if let Some(to) = successor.filter(|_| is_drained) {
-            self.request_succession(core, replicas, slot, to, HandoverReason::Drained);
-        }
+        let Some(to) = successor.filter(|_| is_drained) else { return };
+        let reason = match cause {
+            DrainCause::Planned => HandoverReason::Drained,
+            DrainCause::FullDisk => {
+                let name = replicas.named(id);
+                core.log_event(
+                    LogLineKind::LeftFullDisk,
+                    format_args!("{name}: passing the lead to node {to}, because this node's disk is full"),
+                );
+                HandoverReason::Successor
+            }
+        };
+        self.request_succession(core, replicas, slot, to, reason);
     }
 
     /// Lets a stop go on with the member of the ISR that has most of the log, which need not be the `planned` one.
@@ -230,7 +287,7 @@ impl Drains {
         core.timers.set(ReplicationTimer::Drain(slot), core.now + PUT_OFF);
         core.log_event(LogLineKind::PutOff, format_args!(
             "{}: putting off a planned change for {PUT_OFF:?}, because node {to}, which is to lead, or another replica \
-             that stays is behind or damaged",
+             that stays is behind, damaged or full",
             replicas.named(id)
         ));
     }
@@ -266,11 +323,33 @@ impl Drains {
     }
 }
 
+/// Whether this leader's disk is full, and the partition could take records if `node` led it.
+fn may_relieve_leader(
+    core: &ReplicationCore,
+    health: FollowerHealth<'_>,
+    replicas: &Replicas,
+    slot: Slot,
+    node: NodeId,
+) -> bool {
+    replicas.storage.is_below_floor()
+        && replicas.full_followers.has_room_in_isr(replicas, slot)
+        && !replicas.full_followers.lacks_room_for(replicas, node, replicas.partitions[slot].id)
+        && core.peers.is_running(node)
+        && core.peers.may_be_successor(node)
+        && !health.is_sick(core.now, slot, node)
+}
+
+/// Whether the successor would refuse records. A stop cannot wait for that, and a reassignment may free the space.
+fn awaits_room(replicas: &Replicas, slot: Slot, succession: &Succession) -> bool {
+    let is_full = |to| replicas.full_followers.lacks_room_for(replicas, to, replicas.partitions[slot].id);
+    !succession.is_stop && succession.flushes.is_empty() && succession.to.is_some_and(is_full)
+}
+
 /// Whether nothing below `end` would be lost if the change took effect now.
 fn is_ready_to_succeed(
     now: Instant,
     health: FollowerHealth<'_>,
-    replicas: &ReplicaCore,
+    replicas: &Replicas,
     slot: Slot,
     succession: &Succession,
     end: Offset,
@@ -280,5 +359,6 @@ fn is_ready_to_succeed(
     let ends = |node: NodeId| in_sync.ends(node).unwrap_or_default();
     ends(to).of(partition.durability()) >= end
         && (succession.is_stop || !health.is_sick(now, slot, to))
+        && !awaits_room(replicas, slot, succession)
         && succession.flushes.iter().all(|node| ends(*node).flushed >= end)
 }

@@ -30,6 +30,7 @@ pub(super) enum LogLineKind {
     Rebuilt,
     Reread,
     Resigned,
+    LeftFullDisk,
     PutOff,
     Undrained,
 }
@@ -49,6 +50,7 @@ impl LogLineKind {
             Self::Rebuilt => "elected logs that have lost their checkpoint",
             Self::Reread => "rebuilt logs that are checked against another replica's leader epochs",
             Self::Resigned => "leaderships transferred because the disk stands still",
+            Self::LeftFullDisk => "leaderships transferred because the disk is full",
             Self::PutOff => "planned changes that are put off",
             Self::Undrained => "leaderships transferred at this stop to a replica that had not caught up",
         }

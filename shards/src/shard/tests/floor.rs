@@ -4,6 +4,7 @@ use super::cluster::*;
 use super::world::*;
 use super::*;
 use crate::log::storage::space::DiskSpace;
+use crate::repair::Succession;
 
 const FLOOR_BYTES: u64 = 1 << 30;
 
@@ -116,4 +117,72 @@ fn a_full_follower_at_the_high_watermark_gets_the_rest_and_enters_an_isr_that_is
     world.cut_off.clear();
     world.pass(5 * SECOND);
     assert_eq!(world.state.isr, [A, C]);
+}
+
+#[test]
+fn a_full_leader_passes_the_lead_with_the_first_record_that_it_refuses() {
+    for by_quorum in [false, true] {
+        let mut world = World::new(RecordLocation::Journal, 2);
+        world.by_quorum = by_quorum;
+        world.publish();
+        set_full(&mut world, &[A], true);
+        world.pass(20 * SECOND);
+        assert_eq!(world.leader(), A, "an idle partition keeps its leader");
+        assert_eq!(world.produce(Acks::All, keyed("refused")).err(), Some(PartitionError::StorageFull));
+        world.pass(SECOND);
+        world.write_numbered(2..4);
+        assert_eq!((world.leader(), &world.state.isr[..]), (B, &[B, C][..]));
+        set_full(&mut world, &[A], false);
+        world.assert_whole();
+    }
+}
+
+#[test]
+fn a_full_leader_stays_unless_the_partition_could_then_take_records() {
+    for (isr_min, full, leader) in [(2, &[A, B][..], A), (1, &ALL, A), (3, &[A], A), (1, &[A, B], C)] {
+        let mut world = World::new(RecordLocation::Journal, 1);
+        world.state.config.isr_min = isr_min;
+        world.publish();
+        set_full(&mut world, full, true);
+        assert_eq!(world.produce(Acks::All, keyed("refused")).err(), Some(PartitionError::StorageFull));
+        world.pass(20 * SECOND);
+        assert_eq!(world.leader(), leader, "{full:?} are full, and {isr_min} are needed");
+    }
+}
+
+#[test]
+fn a_full_leader_waits_until_its_successor_has_all_and_stays_if_it_gets_room() {
+    for gets_room in [false, true] {
+        let mut world = World::new(RecordLocation::Journal, 1);
+        world.held.extend([(A, B), (A, C)]);
+        world.produce(Acks::Leader, keyed("unreplicated")).unwrap();
+        world.written.push("unreplicated".into());
+        set_full(&mut world, &[A], true);
+        world.produce(Acks::Leader, keyed("refused")).unwrap_err();
+        world.pass(SECOND);
+        assert_eq!(world.leader(), A);
+        if gets_room {
+            set_full(&mut world, &[A], false);
+        }
+        world.held.clear();
+        world.pass(SECOND);
+        assert_eq!(world.leader(), if gets_room { A } else { B });
+        set_full(&mut world, &[A], false);
+        world.assert_whole();
+    }
+}
+
+#[test]
+fn a_full_follower_gets_no_lead_in_a_preferred_election() {
+    for (full, isr) in [(&[B][..], &[A, C][..]), (&[B, C], &ALL), (&ALL, &ALL)] {
+        let mut world = World::new(RecordLocation::Journal, 1);
+        set_full(&mut world, full, true);
+        world.succession = Some(Succession::new(Some(B), Vec::new(), false));
+        world.publish();
+        world.pass(40 * SECOND);
+        assert_eq!((world.leader(), &world.state.isr[..]), (A, isr));
+        set_full(&mut world, full, false);
+        world.pass(5 * SECOND);
+        assert_eq!(world.leader(), B);
+    }
 }

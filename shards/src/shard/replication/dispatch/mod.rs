@@ -94,10 +94,14 @@ impl ShardReplication {
     pub fn work(&mut self, replicas: &mut Replicas) {
         self.stalls.watch_disk(&mut self.core, replicas);
         self.floor_reports.report_change(&mut self.core, replicas);
+        let health = FollowerHealth::new(&self.leading, &self.stalls);
+        while let Some(slot) = replicas.full_followers.pop_to_hand_over() {
+            self.drains.begin_for_full_disk(&mut self.core, health, replicas, slot);
+        }
+        self.drains.step_changed(&mut self.core, health, replicas);
         while let Some(slot) = replicas.full_followers.pop_to_shrink() {
             self.maybe_expand_isr(replicas, slot);
         }
-        self.drains.step_changed(&mut self.core, FollowerHealth::new(&self.leading, &self.stalls), replicas);
         let is_quiet = replicas.changed.is_empty()
             && replicas.progressed.is_empty()
             && self.core.is_quiet()
