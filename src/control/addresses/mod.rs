@@ -19,7 +19,7 @@ use highwater_shards::time::Instant;
 use litemap::LiteMap;
 
 use self::wire::{CallerStanding, VisitAnswer};
-use crate::membership::{LogState, VACANT};
+use crate::membership::{LogMember, LogState, VACANT};
 
 /// The pause between two searches for the members, and between two announcements.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
@@ -49,6 +49,11 @@ pub struct Sighting {
 impl Sighting {
     fn as_member(&self, node: NodeId) -> Option<Process> {
         (self.process.node == node && !self.answer.is_copy).then_some(self.process)
+    }
+
+    /// Whether the process says that it leads with a majority, which the disk of a removed member cannot have.
+    fn is_controller(&self) -> bool {
+        self.answer.controller.as_ref().is_some_and(|(node, _)| *node == self.process.node)
     }
 }
 
@@ -87,7 +92,7 @@ pub fn check_move(
     is_heard: bool,
 ) -> Result<(), MoveRefusal> {
     let new = new.and_then(|found| found.as_member(node)).ok_or(MoveRefusal::NotReached)?;
-    match old.and_then(|found| found.as_member(node)) {
+    match old.and_then(|found| found.as_member(node)).filter(|old| old.disk == new.disk) {
         // The addresses are two names of one process.
         Some(old) if old == new && old.run.is_some() => Ok(()),
         None if !is_heard => Ok(()),
@@ -97,6 +102,8 @@ pub fn check_move(
 
 #[derive(Debug)]
 struct MemberEntry {
+    /// The disk in the metadata log.
+    disk: DiskId,
     /// The address in the metadata log, and the one in use.
     stored: Endpoint,
     route: Endpoint,
@@ -114,6 +121,8 @@ struct HeldCall<T> {
     call: Option<T>,
     /// Whether the visit under way began after the call. An earlier one may have met the caller's predecessor.
     is_covered: bool,
+    /// Whether this node has opened the connection, so that `caller` has only answered.
+    is_dialed: bool,
 }
 
 /// A process beside the one that counts.
@@ -164,7 +173,8 @@ pub struct AddressBook<T> {
 impl<T> AddressBook<T> {
     /// `at` and `seeds` are those of the node's file, and `log` is what its disk has.
     pub fn new(me: Process, at: Endpoint, seeds: &[Endpoint], log: &LogState) -> Self {
-        let stored = stored_members(log).find(|(node, ..)| *node == me.node).map(|(_, at, _)| at.clone());
+        let stored =
+            stored_members(log).find(|(node, _)| *node == me.node).map(|(_, member)| member.at.clone());
         let mut book = Self {
             me,
             seeds: seeds.iter().filter(|seed| **seed != at).cloned().collect(),
@@ -233,14 +243,14 @@ impl<T> AddressBook<T> {
             self.visited.clear();
         }
         self.members.retain(|node, _| log.members.get(node).is_some_and(|member| member.disk != VACANT));
-        for (node, at, votes) in stored_members(log) {
+        for (node, &LogMember { disk, ref at, votes, .. }) in stored_members(log) {
             let entry = self.members.entry(node).or_insert_with(|| {
                 let (stored, route) = Default::default();
-                MemberEntry { stored, route, votes, counted: None, is_mutual: false }
+                MemberEntry { disk, stored, route, votes, counted: None, is_mutual: false }
             });
             entry.votes = votes;
-            if entry.stored != *at {
-                entry.stored = at.clone();
+            if entry.stored != *at || entry.disk != disk {
+                (entry.stored, entry.disk) = (at.clone(), disk);
                 self.set_route(node, at.clone());
             }
         }
@@ -272,7 +282,25 @@ impl<T> AddressBook<T> {
         } else if self.meet_rival(now, caller, None) || self.held.len() >= HELD_MAX {
             self.outputs.push_back(Output::Refuse(call));
         } else {
-            self.held.push(HeldCall { caller, call: Some(call), is_covered: false });
+            self.held.push(HeldCall { caller, call: Some(call), is_covered: false, is_dialed: false });
+            self.advance_held(false);
+        }
+    }
+
+    /// Takes a connection that this node has opened to a member, and at which `callee` has answered (A2). It is admitted
+    /// or refused once.
+    pub fn handle_dialed(&mut self, callee: Process, connection: T) {
+        if self.counts(callee) {
+            self.outputs.push_back(Output::Admit(connection));
+        } else if self.held.len() >= HELD_MAX {
+            self.outputs.push_back(Output::Refuse(connection));
+        } else {
+            self.held.push(HeldCall {
+                caller: callee,
+                call: Some(connection),
+                is_covered: false,
+                is_dialed: true,
+            });
             self.advance_held(false);
         }
     }
@@ -288,7 +316,7 @@ impl<T> AddressBook<T> {
             CallerStanding::Counted
         } else {
             if self.held.iter().all(|held| held.caller != caller) && self.held.len() < HELD_MAX {
-                self.held.push(HeldCall { caller, call: None, is_covered: false });
+                self.held.push(HeldCall { caller, call: None, is_covered: false, is_dialed: false });
             }
             CallerStanding::Unknown
         };
@@ -352,14 +380,24 @@ impl<T> AddressBook<T> {
     }
 
     /// Takes another address for each member that was sought in vain at its own (A3).
+    ///
+    /// Another disk with the member's id may be one that was removed. Only as the controller does it prove that it has
+    /// replaced the disk in this node's log.
     fn reroute(&mut self, now: Instant) {
         for (at, found) in self.visited.clone() {
             let Some(found) = found.filter(|found| !found.answer.is_copy) else { continue };
             let node = found.process.node;
             let at_route = self.visited.iter().find(|(at, _)| Some(at) == self.route(node));
-            let is_missing =
-                at_route.is_some_and(|(_, there)| there.as_ref().and_then(|it| it.as_member(node)).is_none());
-            if is_missing && node != self.me.node {
+            let has_stored_disk =
+                |it: &Sighting| self.members.get(&node).is_some_and(|entry| entry.disk == it.process.disk);
+            let is_real =
+                |it: &Sighting| it.as_member(node).is_some() && (has_stored_disk(it) || it.is_controller());
+            let is_replaced = |it: &Sighting| {
+                found.is_controller() && it.process.disk != found.process.disk && !it.is_controller()
+            };
+            let is_missing = at_route
+                .is_some_and(|(_, there)| there.as_ref().is_none_or(|it| !is_real(it) || is_replaced(it)));
+            if is_missing && is_real(&found) && node != self.me.node {
                 self.set_route(node, at);
                 self.on_route_visited(now, node, Some(&found));
             }
@@ -457,7 +495,11 @@ impl<T> AddressBook<T> {
         let mut needed = Vec::new();
         for held in std::mem::take(&mut self.held) {
             if self.counts(held.caller) {
-                held.call.into_iter().for_each(|call| self.admit(held.caller, call));
+                match held.call {
+                    Some(connection) if held.is_dialed => self.outputs.push_back(Output::Admit(connection)),
+                    Some(call) => self.admit(held.caller, call),
+                    None => {}
+                }
             } else if self.original().is_some() {
                 self.outputs.extend(held.call.map(Output::Refuse));
             } else {
@@ -495,9 +537,9 @@ impl<T> AddressBook<T> {
     }
 }
 
-/// Returns each member's id and address, and whether it votes. One that has only run standalone has no address.
-fn stored_members(log: &LogState) -> impl Iterator<Item = (NodeId, &Endpoint, bool)> {
+/// Returns the members that have a disk and an address. One that has only run standalone has no address.
+fn stored_members(log: &LogState) -> impl Iterator<Item = (NodeId, &LogMember)> {
     let present =
         log.members.iter().filter(|(_, member)| member.disk != VACANT && !member.at.host.is_empty());
-    present.map(|(node, member)| (*node, &member.at, member.votes))
+    present.map(|(node, member)| (*node, member))
 }

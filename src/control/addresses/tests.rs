@@ -1,16 +1,15 @@
 use super::*;
-use crate::membership::LogMember;
 
 fn at(port: u16) -> Endpoint {
     Endpoint { host: "h".into(), port }
 }
 
-/// The process that listens on a port has the node id of the port's last digit.
+/// The process that listens on a port has the node id of the port's last digit. From 100 on, it has another disk.
 fn process(port: u16) -> Process {
     let id = port % 10;
     Process {
         node: NodeId(id.into()),
-        disk: DiskId(id.into()),
+        disk: DiskId((id + port / 100 * 100).into()),
         incarnation: Incarnation(7),
         run: Some(port.into()),
     }
@@ -156,5 +155,46 @@ fn a_member_moves_only_from_where_it_is_not_to_where_it_is() {
     };
     assert_eq!([check(None, 12, false), check(Some(3), 12, false), check(Some(12), 12, true)], [Ok(()); 3]);
     assert_eq!([check(Some(2), 12, false), check(None, 12, true)], [Err(MoveRefusal::StillThere); 2]);
+    assert_eq!(check(Some(102), 12, false), Ok(()), "a removed host has the old address");
     assert_eq!(check(None, 13, false), Err(MoveRefusal::NotReached));
+}
+
+impl Hosts {
+    /// Starts a process whose disk has itself as node 3.
+    fn with_other_disk(mut self, port: u16) -> Self {
+        self.books.insert(port, AddressBook::new(process(port), at(port), &[], &log([1, 2, port])));
+        self.pass();
+        self
+    }
+}
+
+#[test]
+fn a_removed_host_among_the_seeds_does_not_take_the_place_of_a_member_that_is_down() {
+    let mut hosts = Hosts::default().with(&[2], &[1, 2, 103]).with_other_disk(103);
+    assert_eq!(hosts.books[&2].route(NodeId(3)), Some(&at(3)));
+    assert!(!hosts.admits(2, 103));
+    assert!(hosts.with(&[3], &[]).admits(2, 3));
+}
+
+#[test]
+fn a_member_that_has_missed_a_replacement_finds_the_new_disk_as_its_controller() {
+    for ports in [&[2][..], &[2, 3]] {
+        let mut hosts = Hosts::default().with(ports, &[103]).with_other_disk(103);
+        hosts.books[&103].handle_log(&log([1, 2, 103]), Some(NodeId(3)));
+        hosts.pass();
+        assert!(hosts.admits(2, 103) && !hosts.admits(2, 3));
+    }
+}
+
+#[test]
+fn a_connection_that_this_node_opens_is_used_only_if_it_has_reached_the_process_that_counts() {
+    let mut book = AddressBook::new(process(1), at(1), &[], &log([1, 2, 3]));
+    let found = || Some(Sighting { process: process(2), answer: VisitAnswer::default() });
+    for (callee, verdict) in [(2, Output::Admit(())), (12, Output::Refuse(()))] {
+        book.handle_dialed(process(callee), ());
+        assert_eq!(book.outputs.pop_back(), Some(Output::Visit(at(2), Some(NodeId(2)))));
+        book.handle_visited(Instant::ZERO, &at(2), found());
+        assert_eq!(book.outputs.pop_back(), Some(verdict));
+    }
+    assert_eq!(book.partners().next(), None, "an answer does not show that the callee counts this node");
 }

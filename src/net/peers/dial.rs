@@ -103,6 +103,21 @@ impl PeersInner {
         Ok(ReadyConnection { channel, peer, run, address })
     }
 
+    /// Connects to the process that counts as the member `to`, for a socket that a shard or a handle takes over.
+    pub(super) async fn dial_member(
+        &self,
+        at: &Endpoint,
+        to: NodeId,
+        purpose: Purpose,
+    ) -> Result<DialedSocket, CallError> {
+        let vetted = async {
+            let dialed = self.dial(at, Some(to), purpose).await?;
+            self.vet_dialed(dialed.negotiated.peer, dialed.negotiated.peer_run()).await?;
+            Ok(dialed)
+        };
+        vetted.await.map_err(|error| self.dial_failure(at, &error))
+    }
+
     /// Connects to a node over TCP and runs the handshake. It is an error if either end refuses the connection.
     pub(super) async fn dial(
         &self,

@@ -70,8 +70,7 @@ impl Peers {
     /// When the other node cannot be reached or refuses the connection.
     pub async fn open_kafka(&self, to: NodeId, at: &Endpoint) -> Result<Option<KafkaStream>, CallError> {
         let inner = &self.inner;
-        let dialed =
-            inner.dial(at, Some(to), Purpose::Kafka).await.map_err(|error| inner.dial_failure(at, &error))?;
+        let dialed = inner.dial_member(at, to, Purpose::Kafka).await?;
         inner.count_stream(to, dialed.tls.as_ref());
         let socket =
             dialed.stream.into_std().map_err(|error| CallError::Unreachable(error.to_string()))?.into();

@@ -421,13 +421,19 @@ impl PeersInner {
                     self.connect(&at, Some(to)).await
                 }
             };
-            match connected {
-                Ok(ReadyConnection { channel, peer, run, address }) => {
+            let vetted = async {
+                let connected = connected?;
+                // From here on, the link is closed as soon as another process counts.
+                link.disk.set(Some(connected.peer.disk));
+                link.run.set(connected.run);
+                self.vet_dialed(connected.peer, connected.run).await.inspect_err(|_| link.disk.set(None))?;
+                Ok(connected)
+            };
+            match vetted.await {
+                Ok(ReadyConnection { channel, address, .. }) => {
                     if std::mem::replace(&mut was_linked, true) {
                         add(&link.counters.reconnects, 1);
                     }
-                    link.disk.set(Some(peer.disk));
-                    link.run.set(run);
                     let began = Instant::now();
                     let ended = link.run(channel, self.dialer_keepalive()).await;
                     link.disk.set(None);

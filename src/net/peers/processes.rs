@@ -10,8 +10,9 @@ use highwater_metadata::image::Endpoint;
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::tls::Tls;
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
+use super::dial::DialError;
 use super::{Peers, PeersInner};
 use crate::Class;
 use crate::auth::{ClusterId, HandshakeOutcome, KnownPeer, PeerIdentity, Purpose};
@@ -20,19 +21,28 @@ use crate::auth::{ClusterId, HandshakeOutcome, KnownPeer, PeerIdentity, Purpose}
 const APPLICANTS_MAX: usize = 1024;
 const ROOM_POLL: Duration = Duration::from_millis(20);
 
-/// A stream or a Kafka connection that waits for [`Peers::admit`]. Dropping it closes it.
+/// A connection that waits for [`Peers::admit`]. Dropping it closes it.
 #[doc(hidden)]
-pub struct Applicant {
-    socket: TcpStream,
-    from: IpAddr,
-    negotiated: Box<HandshakeOutcome>,
-    tls: Option<Tls>,
+pub struct Applicant(WaitingConnection);
+
+enum WaitingConnection {
+    /// A stream or a Kafka connection of another node.
+    Accepted { socket: TcpStream, from: IpAddr, negotiated: Box<HandshakeOutcome>, tls: Option<Tls> },
+    /// Any connection that this node has opened to a member.
+    Dialed { peer: PeerIdentity, run: Option<u64>, admitted: oneshot::Sender<()> },
 }
 
 #[doc(hidden)]
 impl Applicant {
     pub fn peer(&self) -> (PeerIdentity, Option<u64>) {
-        (self.negotiated.peer, self.negotiated.peer_run())
+        match &self.0 {
+            WaitingConnection::Accepted { negotiated, .. } => (negotiated.peer, negotiated.peer_run()),
+            WaitingConnection::Dialed { peer, run, .. } => (*peer, *run),
+        }
+    }
+
+    pub fn is_dialed(&self) -> bool {
+        matches!(self.0, WaitingConnection::Dialed { .. })
     }
 }
 
@@ -50,7 +60,7 @@ pub struct Visited {
 #[doc(hidden)]
 impl Peers {
     /// Shows the random number `run` in all handshakes, and returns the channel on which inbound streams and Kafka
-    /// connections wait from now on.
+    /// connections wait from now on, as do all connections that this node opens to a member.
     pub fn take_applicants(&self, run: u64) -> mpsc::Receiver<Applicant> {
         self.inner.change_credentials(|credentials| credentials.offer.run = Some(run));
         let (sender, receiver) = mpsc::channel(APPLICANTS_MAX);
@@ -67,6 +77,8 @@ impl Peers {
         let why = "another process answers at the node's address";
         self.inner
             .close_links(|of, link| of == node && link.disk.get().is_some() && link.run.get() != run, why);
+        #[cfg(feature = "quic")]
+        self.inner.forget_routes(node, |of| of != run);
     }
 
     /// Makes all attempts to connect to these addresses fail.
@@ -114,17 +126,38 @@ impl PeersInner {
         negotiated: HandshakeOutcome,
         tls: Option<Tls>,
     ) {
-        let applicant = Applicant { socket, from, negotiated: Box::new(negotiated), tls };
+        let applicant =
+            Applicant(WaitingConnection::Accepted { socket, from, negotiated: Box::new(negotiated), tls });
         match &*self.applicants.borrow() {
             Some(applicants) => drop(applicants.try_send(applicant)),
             None => self.deliver(applicant),
         }
     }
 
-    fn deliver(&self, Applicant { socket, from, negotiated, tls }: Applicant) {
-        match negotiated.purpose {
-            Purpose::Kafka => self.deliver_kafka_connection(socket, negotiated.peer.node, tls),
-            _ => self.deliver_stream(socket, from, &negotiated, tls),
+    /// Waits until a connection that this node has opened may be used. A host name can lead each one to another process.
+    pub(super) async fn vet_dialed(&self, peer: PeerIdentity, run: Option<u64>) -> Result<(), DialError> {
+        // A node that is in no cluster yet answers no visit, and neither votes nor acknowledges.
+        let Some(applicants) = self.applicants.borrow().clone().filter(|_| peer.cluster.is_some()) else {
+            return Ok(());
+        };
+        let (admitted, verdict) = oneshot::channel();
+        drop(applicants.try_send(Applicant(WaitingConnection::Dialed { peer, run, admitted })));
+        if verdict.await.is_ok() {
+            return Ok(());
+        }
+        #[cfg(feature = "quic")]
+        self.forget_routes(peer.node, |of| of == run);
+        Err(std::io::Error::other("the process that has answered does not count as that node").into())
+    }
+
+    fn deliver(&self, applicant: Applicant) {
+        match applicant.0 {
+            WaitingConnection::Accepted { socket, from, negotiated, tls } => match negotiated.purpose {
+                Purpose::Kafka => self.deliver_kafka_connection(socket, negotiated.peer.node, tls),
+                _ => self.deliver_stream(socket, from, &negotiated, tls),
+            },
+            // The dialer may have given up.
+            WaitingConnection::Dialed { admitted, .. } => _ = admitted.send(()),
         }
     }
 }

@@ -135,8 +135,7 @@ impl PeersInner {
         };
         let _place = places.acquire().await.expect("nobody closes it");
         let purpose = Purpose::Stream { from, to: shard };
-        let DialedSocket { stream, negotiated, tls, .. } =
-            self.dial(at, Some(to), purpose).await.map_err(|error| self.dial_failure(at, &error))?;
+        let DialedSocket { stream, negotiated, tls, .. } = self.dial_member(at, to, purpose).await?;
         let broken = |error: std::io::Error| CallError::Unreachable(error.to_string());
         let epoch = self.registered_as(to, negotiated.peer.incarnation);
         let epoch =

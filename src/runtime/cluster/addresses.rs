@@ -20,7 +20,7 @@ use crate::net::peers::{Applicant, Peers};
 const NOT_COUNTED: &str =
     "this node does not reach the caller at the address that it has for the caller's node";
 
-/// What another process asks for in a member's name.
+/// A call or a connection whose other end claims to be a member.
 pub(super) enum MemberCall {
     Call(Incoming),
     Connection(Applicant),
@@ -45,6 +45,13 @@ pub(super) async fn visit(
 }
 
 impl JoinedCluster {
+    /// The log may have got the new address of a process since the last tick.
+    fn update_addresses_unless_counted(&mut self, process: Process) {
+        if !self.addresses.counts(process) {
+            self.addresses.handle_log(&self.members.log_state(), self.members.controller());
+        }
+    }
+
     /// The address book hears of a controller only at its next tick, when the node may already be ready.
     pub(super) fn may_gossip(&self) -> bool {
         let is_counted = || self.is_new || self.members.controller().is_some();
@@ -54,9 +61,18 @@ impl JoinedCluster {
 
 impl ClusterDriver {
     pub(super) fn on_applicant(&mut self, now: Instant, applicant: Applicant) {
-        if let ClusterPhase::Running(running) = &mut self.state {
-            let (peer, run) = applicant.peer();
-            running.addresses.handle_call(now, process(&peer, run), MemberCall::Connection(applicant));
+        let (ClusterPhase::Running(running), (peer, run)) = (&mut self.state, applicant.peer()) else {
+            // A node that is in no cluster yet has no members to count.
+            if let Some(peers) = self.peers.as_ref().filter(|_| applicant.is_dialed()) {
+                peers.admit(applicant);
+            }
+            return;
+        };
+        let process = process(&peer, run);
+        running.update_addresses_unless_counted(process);
+        match applicant.is_dialed() {
+            true => running.addresses.handle_dialed(process, MemberCall::Connection(applicant)),
+            false => running.addresses.handle_call(now, process, MemberCall::Connection(applicant)),
         }
     }
 
@@ -69,10 +85,7 @@ impl ClusterDriver {
             return call.refuse("the caller is not in this node's cluster");
         };
         let caller = process(peer, call.run());
-        if !running.addresses.counts(caller) {
-            // The log may have got the caller's new address since the last tick.
-            running.addresses.handle_log(&running.members.log_state(), running.members.controller());
-        }
+        running.update_addresses_unless_counted(caller);
         if call.kind != CALL_VISIT {
             return running.addresses.handle_call(now, caller, MemberCall::Call(call));
         }

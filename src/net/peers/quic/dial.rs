@@ -44,6 +44,7 @@ const BLOCKED_PAUSE: Duration = Duration::from_secs(60);
 /// The address and TLS state for reaching one peer process over QUIC.
 pub(super) struct QuicRoute {
     pub peer: PeerIdentity,
+    run: Option<u64>,
     address: SocketAddr,
     credential: TlsCredential,
     /// The TLS settings, with the sessions that this node can resume.
@@ -87,7 +88,14 @@ impl PeersInner {
         };
         let Some(trust) = self.credentials().trust(credential, 0, Some(peer.node)) else { return };
         let mut routes = quic.routes.borrow_mut();
-        routes.retain(|_, route| route.peer.node != peer.node || route.peer.incarnation == peer.incarnation);
+        let run = negotiated.peer_run();
+        let is_same = |route: &QuicRoute| {
+            (route.peer.node, route.peer.incarnation, route.run) == (peer.node, peer.incarnation, run)
+        };
+        // A route is to one process, and the name or the address may have passed to another.
+        routes.retain(|(host, port), route| {
+            is_same(route) || (route.peer.node != peer.node && (host, *port) != (&at.host, at.port))
+        });
         if routes.len() >= ROUTES_MAX {
             routes.pop_first();
         }
@@ -100,6 +108,7 @@ impl PeersInner {
             settings.transport_config(Arc::clone(&quic.transport));
             Rc::new(QuicRoute {
                 peer,
+                run,
                 address: SocketAddr::new(ip, port),
                 credential,
                 settings,
@@ -108,6 +117,14 @@ impl PeersInner {
                 blocked_until: Cell::new(None),
             })
         });
+    }
+
+    /// Forgets the routes to the processes of `node` whose numbers are `unwanted`. The next connection then begins over TCP,
+    /// which resolves the host name again.
+    pub(in crate::peers) fn forget_routes(&self, node: NodeId, unwanted: impl Fn(Option<u64>) -> bool) {
+        if let Some(quic) = self.quic.get() {
+            quic.routes.borrow_mut().retain(|_, route| route.peer.node != node || !unwanted(route.run));
+        }
     }
 
     /// Opens a QUIC stream. Returns `None` if the peer is not known to offer QUIC, or if UDP to the peer seems blocked.

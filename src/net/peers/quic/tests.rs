@@ -176,3 +176,37 @@ fn when_segmentation_offload_fails_it_is_switched_off_and_the_data_is_sent_again
         }
     });
 }
+
+#[test]
+fn calls_follow_the_process_that_counts_when_another_one_has_the_address() {
+    run(async {
+        let (a, original, copy) = (start(1).await, start(2).await, start(2).await);
+        let _applicants = [original.peers.take_applicants(1), copy.peers.take_applicants(2)];
+        let mut applicants = a.peers.take_applicants(0);
+        let counted = Rc::new(std::cell::Cell::new(Some(1)));
+        let (peers, run) = (a.peers.clone(), Rc::clone(&counted));
+        tokio::task::spawn_local(async move {
+            while let Some(applicant) = applicants.recv().await {
+                if applicant.peer().1 == run.get() {
+                    peers.admit(applicant);
+                }
+            }
+        });
+        a.call_in_all_classes(&original).await;
+        // The route that a host name has led to outlives the name's move to the copy.
+        let route = quic(&a).routes.borrow_mut().pop_first().unwrap().1;
+        let move_name =
+            || quic(&a).routes.borrow_mut().insert((copy.at.host.clone(), copy.at.port), Rc::clone(&route));
+        move_name();
+        a.peers.set_peer(NodeId(2), copy.at.clone());
+        counted.set(Some(2));
+        let call = |class| crate::Network::call(&a.peers, NodeId(2), class, 1, "x".into(), LONG);
+        assert!(
+            matches!(call(Class::Bulk).await, Err(CallError::Unreachable(why)) if why.contains("does not count"))
+        );
+        move_name();
+        a.peers.close_other_runs(NodeId(2), Some(2));
+        call(Class::Urgent).await.unwrap();
+        assert_eq!(quic(&copy).endpoint.open_connections(), 1);
+    });
+}

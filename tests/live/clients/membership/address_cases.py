@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Copied disks, new addresses and empty folders: tests/live/clients/membership/address_cases.py BINARY [CASE...]
 
-Each case has a cluster of its own.
+Each case has a cluster of its own. Those about addresses also run over QUIC, as `quic/CASE`.
 """
 
 import contextlib
@@ -294,6 +294,12 @@ DEFAULT = [
     ({}, {"clusters/mistake": founded_by_mistake}),
     ({}, {"clusters/each_ran_alone": each_ran_alone}),
     ({"count": 1}, {"hangup": early_hangup}),
+]
+DEFAULT += [
+    (arguments | {"settings": arguments.get("settings", SMALL) | {"cluster.transport": "quic"}}, {f"quic/{name}": case})
+    for arguments, cases in DEFAULT
+    for name, case in cases.items()
+    if name.startswith(("copy/", "drill/", "move/", "clusters/"))
 ]
 
 if __name__ == "__main__":

@@ -1,15 +1,17 @@
 //! Drives each process's real [`AddressBook`] in the plot `Hosts`. The leader of the metadata log reaches a node only if
 //! their books let it. Checks that no two processes count as one member.
 //!
-//! A copy has its original's identity and metadata log. It calls, visits and announces itself, but has no shards.
+//! A copy has its original's identity and metadata log. It calls, visits and announces itself, but has no shards. In every
+//! other run, a host that was removed still answers visits at one of the seeds, with a member's id and another disk.
 
 use std::collections::BTreeMap;
 
+use highwater::control::addresses::wire::VisitAnswer;
 use highwater::control::addresses::{AddressBook, Output, Process, Sighting, check_move};
 use highwater::control::forming::Member;
 use highwater::control::forming::wire::ClusterJoinRequest;
 use highwater::control::membership::{Action, Admission, LogState};
-use highwater::metadata::image::{Endpoint, Incarnation};
+use highwater::metadata::image::{DiskId, Endpoint, Incarnation};
 
 use super::ControlPlanes;
 use crate::checkers::{CheckResult, ONE_PROCESS, broken};
@@ -36,6 +38,14 @@ pub(super) struct Hosts {
     stored: BTreeMap<usize, LogState>,
     pub moves: u64,
     pub copies_refused: u64,
+}
+
+/// Returns the run's removed host, and its address.
+fn removed_host(cx: &ClusterCx<'_>) -> Option<(Process, Endpoint)> {
+    let number = cx.config.seed / 8;
+    let node = node_id((number / 2) as usize % cx.config.nodes);
+    let process = Process { node, disk: DiskId(u128::MAX / 3), incarnation: Incarnation(1), run: Some(0) };
+    number.is_multiple_of(2).then(|| (process, Endpoint { host: "removed host".into(), port: 1 }))
 }
 
 impl Hosts {
@@ -65,6 +75,9 @@ impl Hosts {
     }
 
     fn visit(&mut self, from: ProcessKey, to: &Endpoint, cx: &ClusterCx<'_>) -> Option<Sighting> {
+        if let Some((process, _)) = removed_host(cx).filter(|(_, at)| at == to) {
+            return Some(Sighting { process, answer: VisitAnswer::default() });
+        }
         let (caller, at) = (self.get(from).me, self.get(from).at.clone());
         let found = self.find(to).filter(|_| !self.processes[&from].is_blind)?;
         let found = self.get(found);
@@ -99,8 +112,9 @@ impl ControlPlanes {
         let (host, log) = (&self.members[node].host, self.log_state(cx));
         let incarnation = Incarnation(host.incarnation.into());
         let me = Process { node: host.id, disk: host.disk, incarnation, run: Some(cx.rng.draw()) };
-        let (at, seeds) =
-            (place(host.address.clone()), Vec::from_iter(self.seeds(cx).into_iter().map(place)));
+        let at = place(host.address.clone());
+        let seeds =
+            Vec::from_iter(self.seeds(cx).into_iter().map(place).chain(removed_host(cx).map(|(_, at)| at)));
         let hosts = self.host_processes();
         let book = AddressBook::new(me, at.clone(), &seeds, hosts.stored.entry(node).or_insert(log));
         let is_blind = is_copy && cx.rng.flip();
@@ -141,6 +155,12 @@ impl ControlPlanes {
                             node_id(node),
                             node_id(caller)
                         );
+                        return Err(broken(ONE_PROCESS, what));
+                    }
+                    Output::Route(member, Some(at))
+                        if removed_host(cx).is_some_and(|(_, removed)| removed == at) =>
+                    {
+                        let what = format!("node {} calls a removed host as node {member}", node_id(node));
                         return Err(broken(ONE_PROCESS, what));
                     }
                     Output::Refuse((_, true)) => self.host_processes().copies_refused += 1,
