@@ -10,6 +10,7 @@ use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::BalancerConfig;
+use super::disks::{DiskHistory, DiskSample, free_bytes_min, relief_goal};
 
 /// Traffic is averaged over this many intervals.
 const AVERAGE_INTERVALS: u32 = 360;
@@ -20,9 +21,6 @@ const BURST_INTERVALS: u32 = 6;
 /// Retention deletes whole segments, which have this size by default. A log that shrinks by less, and by less than
 /// half, is expected to grow back.
 const SEGMENT_BYTES: u64 = 1 << 30;
-
-/// The share of a disk that stays free below its limit when it takes a replica that could also stay where it is.
-pub(super) const DISK_MARGIN: f64 = 0.10;
 
 /// What a node tells the controller. It is sent between nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -50,6 +48,9 @@ pub struct ClusterLoads {
     /// The nodes whose disks have exceeded the limit, and are not well below it yet. Only the controller knows them.
     #[serde(skip)]
     relieving: BTreeSet<NodeId>,
+    /// The bytes of replicas that have left each disk, and still count as used. Only the controller knows them.
+    #[serde(skip)]
+    returning: BTreeMap<NodeId, u64>,
     pub(super) knows_traffic: bool,
     /// The nodes that are up and have not reported.
     pub missing: Vec<NodeId>,
@@ -67,13 +68,17 @@ impl ClusterLoads {
         self.is_full(node) || self.relieving.contains(&node)
     }
 
+    pub(super) fn returning_bytes(&self, node: NodeId) -> u64 {
+        self.returning.get(&node).copied().unwrap_or(0)
+    }
+
     /// Keeps the relief of a disk going until its goal. A new controller learns of it from the moves under way.
     fn track_relief(&mut self, image: &Image) {
-        let goal = f64::from(self.disk_percent_max) / 100.0 - DISK_MARGIN / 2.0;
-        let above_goal = self
-            .disks
-            .iter()
-            .filter(|(_, (bytes, free))| bytes.saturating_sub(*free) as f64 > *bytes as f64 * goal);
+        let goal = relief_goal(self.disk_percent_max);
+        let above_goal = self.disks.iter().filter(|(node, (bytes, free))| {
+            bytes.saturating_sub(*free).saturating_sub(self.returning_bytes(**node)) as f64
+                > *bytes as f64 * goal
+        });
         let is_moving =
             |node: NodeId| image.balance.moves.values().any(|it| it.reason == MoveReason::DiskFull(node));
         self.relieving = above_goal
@@ -84,8 +89,9 @@ impl ClusterLoads {
 
     /// Whether the node's disk is above its limit.
     pub(super) fn is_full(&self, node: NodeId) -> bool {
-        let free_min = |bytes: u64| bytes / 100 * u64::from(100 - self.disk_percent_max);
-        self.disks.get(&node).is_some_and(|&(bytes, free)| free < free_min(bytes))
+        self.disks
+            .get(&node)
+            .is_some_and(|&(bytes, free)| free < free_bytes_min(bytes, self.disk_percent_max))
     }
 }
 
@@ -93,6 +99,7 @@ impl ClusterLoads {
 pub(super) struct LoadMeter {
     pub loads: ClusterLoads,
     counters: Map<PartitionId, WriteCounter>,
+    histories: BTreeMap<NodeId, DiskHistory>,
     since: Option<Instant>,
     /// How many partitions each topic had then. These are not new, however late their leaders first report.
     old: Map<TopicId, usize>,
@@ -196,8 +203,28 @@ impl LoadMeter {
                 (counter.leader_epoch, counter.at, counter.written) = (leader_epoch, now, written);
             }
         }
-        loads.track_relief(image);
+        self.find_returning(now, image);
+        self.loads.track_relief(image);
         self.find_unserved(now, image, config.interval, reports);
+    }
+
+    fn find_returning(&mut self, now: Instant, image: &Image) {
+        let mut held = BTreeMap::<NodeId, u64>::new();
+        for (id, load) in &self.loads.partitions {
+            let state = image.partition(*id).expect("deleted partitions were forgotten");
+            // A copy that is cancelled has not had the whole size.
+            for node in state.replicas.iter().filter(|node| !state.adding.contains(node)) {
+                let sum = held.entry(*node).or_default();
+                *sum = sum.saturating_add(load.bytes);
+            }
+        }
+        self.histories.retain(|node, _| image.nodes.contains_key(node));
+        self.loads.returning.clear();
+        for (&node, &(bytes, free)) in &self.loads.disks {
+            let held_bytes = held.get(&node).copied().unwrap_or(0);
+            let sample = DiskSample { at: now, held_bytes, used_bytes: bytes.saturating_sub(free) };
+            self.loads.returning.insert(node, self.histories.entry(node).or_default().add(sample));
+        }
     }
 
     /// One report may lack a partition because of an election or a handoff between shards, so it takes a whole interval.

@@ -5,6 +5,7 @@
 
 mod absences;
 mod config;
+mod disks;
 mod loads;
 mod model;
 mod planner;
@@ -27,6 +28,8 @@ use litemap::LiteMap;
 
 use self::absences::Absences;
 pub use self::config::{BalanceMode, BalancerConfig, DEAD_AFTER_MS, DISK_PERCENT_MAX, MODE};
+#[doc(hidden)]
+pub use self::disks::DiskFill;
 use self::loads::LoadMeter;
 pub use self::loads::{ClusterLoads, LoadReport};
 use self::model::{is_whole, target};

@@ -10,7 +10,8 @@ use highwater_metadata::queues::is_ledger;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 use litemap::LiteMap;
 
-use super::loads::{ClusterLoads, DISK_MARGIN};
+use super::disks::DISK_MARGIN;
+use super::loads::ClusterLoads;
 
 /// Bytes, bytes a second, and a count.
 pub(super) type PartitionWeight = [f64; 3];
@@ -40,6 +41,7 @@ pub(super) struct ModelNode {
     /// The size of the disk, and the bytes in use.
     pub disk: Option<(f64, f64)>,
     pub arriving_bytes: f64,
+    /// It includes the replicas that have left, as long as they count as used.
     pub leaving_bytes: f64,
 }
 
@@ -98,7 +100,7 @@ impl ClusterModel {
                     .get(&info.id)
                     .map(|&(bytes, free)| (bytes as f64, bytes.saturating_sub(free) as f64)),
                 arriving_bytes: 0.0,
-                leaving_bytes: 0.0,
+                leaving_bytes: loads.returning_bytes(info.id) as f64,
             });
         }
         for topic in image.topics().filter(|topic| !is_ledger(&topic.name)) {

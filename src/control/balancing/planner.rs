@@ -10,7 +10,8 @@ use highwater_metadata::image::{Image, Topic};
 use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::sort;
 
-use super::loads::{ClusterLoads, DISK_MARGIN};
+use super::disks::DISK_MARGIN;
+use super::loads::ClusterLoads;
 use super::model::{BYTES, COUNT, ClusterModel, ModelPartition, TRAFFIC};
 use super::search::{AT_REST, BalancedRole, LocalSearch, SETTLING, Thresholds};
 

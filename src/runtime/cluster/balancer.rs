@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use super::CHECK_INTERVAL;
-use crate::control::balancing::{BalancerConfig, BalancerStatus, LoadReport, NodeBalancer};
+use crate::control::balancing::{BalancerConfig, BalancerStatus, DiskFill, LoadReport, NodeBalancer};
 use crate::data_dir::space;
 use crate::metadata::collect::Collect as _;
 use crate::metadata::image::{FeatureLevel, Image};
@@ -201,8 +201,9 @@ impl BalancerDriver {
             report.disk = space(&folder).map(|(bytes, free_bytes)| {
                 let (dead_bytes, floor_bytes) = (shared.dead_bytes(), shared.floor_bytes());
                 let is_below_floor = shared.is_below_floor(free_bytes);
-                DiskFill { bytes, free_bytes, dead_bytes, floor_bytes, is_below_floor }
-                    .for_replicas(percent_max)
+                let fill = DiskFill { bytes, free_bytes, dead_bytes, floor_bytes, is_below_floor };
+                shared.set_free_goal(fill.free_goal(percent_max, shared.has_free_goal()));
+                fill.for_replicas(percent_max)
             });
             for shard in shards {
                 let shard = shard.ok()?;
@@ -215,45 +216,5 @@ impl BalancerDriver {
             Some(seal(BALANCER_SCHEMA, &report).into())
         };
         spawn_blocking(encode).await.ok()?
-    }
-}
-
-/// The state of the partitions' file system.
-struct DiskFill {
-    bytes: u64,
-    free_bytes: u64,
-    dead_bytes: u64,
-    floor_bytes: u64,
-    is_below_floor: bool,
-}
-
-impl DiskFill {
-    /// Returns the size and the free bytes with which the balancer plans. Replicas cannot use the room below the floor,
-    /// and dead bytes are about to return.
-    fn for_replicas(&self, percent_max: u32) -> (u64, u64) {
-        // A size of 0 would mean that it is unknown.
-        let bytes = self.bytes.saturating_sub(self.floor_bytes).max(1);
-        let free = (self.free_bytes + self.dead_bytes).saturating_sub(self.floor_bytes).min(bytes);
-        // Until they have returned, the disk is at its limit at best. It then takes no replica, and need not lose one.
-        let at_limit = bytes / 100 * u64::from(100 - percent_max);
-        (bytes, if self.is_below_floor { free.min(at_limit) } else { free })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn dead_bytes_count_as_free_and_the_floor_is_no_room() {
-        let reported = |free_bytes: u64, dead_bytes: u64| {
-            let is_below_floor = free_bytes < 100;
-            DiskFill { bytes: 1100, free_bytes, dead_bytes, floor_bytes: 100, is_below_floor }
-                .for_replicas(85)
-        };
-        assert_eq!(reported(200, 0), (1000, 100));
-        assert_eq!(reported(200, 400), (1000, 500));
-        assert_eq!(reported(50, 0), (1000, 0));
-        assert_eq!(reported(50, 400), (1000, 150));
     }
 }

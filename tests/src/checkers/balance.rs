@@ -27,6 +27,8 @@ pub struct BalanceChecker {
     /// The moves in progress that have had no leader to copy from. They give up their places, and resume beside others.
     interrupted: BTreeSet<PartitionId>,
     pub moves: u64,
+    /// The size of each replica that was moved off a full disk.
+    pub reliefs: Vec<u64>,
 }
 
 pub fn ensure(holds: bool, what: impl FnOnce() -> String) -> CheckResult {
@@ -63,6 +65,10 @@ impl BalanceChecker {
                 && delta.changed.contains(id)
             {
                 self.moves += 1;
+                // A move comes again when its limit changes.
+                if matches!(new.reason, MoveReason::DiskFull(_)) && !old.balance.moves.contains_key(id) {
+                    self.reliefs.push(run.weight(*id)[0]);
+                }
                 self.check_move(*id, new, [&old, &image], run)?;
             }
         }

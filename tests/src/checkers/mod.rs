@@ -28,6 +28,7 @@ pub mod partitions;
 pub mod placement;
 pub mod progress;
 pub mod queues;
+pub mod relief;
 pub mod revisions;
 mod rules;
 pub mod shard_views;

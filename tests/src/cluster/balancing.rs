@@ -18,7 +18,7 @@ use crate::disk::CrashKind;
 use crate::rng::Rng;
 use crate::world::SimFault;
 
-/// The seeds of these runs. Every hundredth has 100 nodes.
+/// The seeds of these runs. Every hundredth has 100 nodes, and in every twentieth a disk has to be relieved.
 pub const BALANCING_SEEDS: Range<u64> = 1 << 44..1 << 45;
 
 #[derive(Clone, Debug)]
@@ -32,6 +32,8 @@ pub struct BalancingScenario {
     pub absences: Vec<(usize, Range<Duration>)>,
     /// Whether there are no other faults, so that dead nodes are sure to be replaced before they return.
     pub is_calm: bool,
+    /// Whether the first node's disk passes its limit, instead of nodes joining and dying.
+    pub has_full_disk: bool,
     seed: u64,
 }
 
@@ -42,6 +44,9 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
         at if at % 20 == 19 => 12 + r.index(30),
         _ => *r.pick(&[3, 4, 5, 5, 6, 7, 9]),
     };
+    if (seed - BALANCING_SEEDS.start) % 20 == 4 {
+        return with_full_disk(seed, nodes.max(4), r);
+    }
     let (racks, is_calm) = (*r.pick(&[0, 3]), nodes > 9 || r.chance(300));
     let founders = (nodes - 1 - r.index(nodes.div_ceil(4))).max(3);
     let mut absences: Vec<_> = (founders..nodes).map(|node| (node, ms(0)..ms(r.range(1000..1500)))).collect();
@@ -50,6 +55,28 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
     absences.extend(dead.clone().map(|node| (node, ms(3000)..ms(6500))));
     let mut balancer = draw_settings(r);
     balancer.moves_max += u32::from(is_calm);
+    let run = BalancingScenario { balancer, racks, founders, absences, is_calm, has_full_disk: false, seed };
+    let script = dead.map(|node| (ms(3000), SimFault::Crash(node, CrashKind::Power))).collect();
+    Config { script, ..config_of(run, nodes, features, r) }
+}
+
+fn with_full_disk(seed: u64, nodes: usize, r: &mut Rng) -> Config {
+    let (balancer, absences) = (draw_settings(r), Vec::new());
+    let run = BalancingScenario {
+        balancer,
+        racks: 0,
+        founders: nodes,
+        absences,
+        is_calm: true,
+        has_full_disk: true,
+        seed,
+    };
+    config_of(run, nodes, Features::default(), r)
+}
+
+fn config_of(run: BalancingScenario, nodes: usize, features: Features, r: &mut Rng) -> Config {
+    let BalancingScenario { seed, is_calm, .. } = run;
+    let ms = Duration::from_millis;
     // The lowest seeds have no further workload.
     let base = config::with(seed % (1 << 32), if is_calm { Features::default() } else { features });
     let partitions = u32::try_from(nodes * 8).expect("there are few");
@@ -71,8 +98,7 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
         streams: if is_calm { base.net.clone() } else { base.streams.clone() },
         file_bytes: 64 * 1024,
         batch_bytes_max: 16 * 1024,
-        script: dead.map(|node| (ms(3000), SimFault::Crash(node, CrashKind::Power))).collect(),
-        balancing: Some(BalancingScenario { balancer, racks, founders, absences, is_calm, seed }),
+        balancing: Some(run),
         ..base
     }
 }
@@ -98,6 +124,7 @@ impl BalancingScenario {
             founders,
             absences: Vec::new(),
             is_calm: false,
+            has_full_disk: false,
             seed,
         })
     }
@@ -111,6 +138,7 @@ impl BalancingScenario {
             founders: users.early,
             absences: Vec::new(),
             is_calm: false,
+            has_full_disk: false,
             seed,
         }
     }

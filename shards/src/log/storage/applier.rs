@@ -59,6 +59,7 @@ impl Applier<'_> {
         }
         self.agenda.moves.rekey(self.core, slot);
         if note == Note::Dropped {
+            self.agenda.evacuator.on_dropped(self.core, slot);
             self.core.logs.unlist(slot);
             self.removals.on_dropped(partition, lsn, Some(slot));
             self.core.reader.forget_log(partition);

@@ -7,6 +7,8 @@
 //! 2. The emptiest files are written anew as ordinary segments. A file that has changed since the last survey, or is
 //!    about to expire, will soon need less copying or none, and waits.
 //! 3. A checkpoint frees them. At most one journal file's worth is copied before it, so little room is enough.
+//!
+//! While the disk is below the node's goal of free space, nearly all dead bytes are too many.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -23,6 +25,8 @@ use crate::time::Instant;
 
 /// The live bytes that justify one dead byte.
 pub(super) const LIVE_PER_DEAD: u64 = 4;
+/// The same while the disk is below its goal.
+const LIVE_PER_DEAD_BELOW_GOAL: u64 = 32;
 const SURVEY_EVERY: Duration = Duration::from_secs(10);
 const TIGHT_SURVEY_EVERY: Duration = Duration::from_secs(1);
 /// The next survey comes this much later for each file whose names it has to count again.
@@ -85,6 +89,8 @@ struct AdoptedFile {
     /// All names of the file, and its size. Both are 0 until they are counted.
     links: u64,
     file_bytes: u64,
+    /// Those of `names` whose logs were dropped since the survey.
+    dropped_names: u64,
     /// When retention by age removes the last of these segments.
     expires_ms: i64,
     /// Whether the survey before saw the same segments.
@@ -110,7 +116,7 @@ impl AdoptedFile {
     }
 
     fn dead_bytes(&self) -> u64 {
-        self.held_bytes().saturating_sub(self.live_bytes)
+        if self.dropped_names >= self.names { 0 } else { self.held_bytes().saturating_sub(self.live_bytes) }
     }
 
     /// Returns what the journal's name adds to [`Self::dead_bytes`], if the journal has the file.
@@ -119,8 +125,9 @@ impl AdoptedFile {
         held_bytes.saturating_sub(self.live_bytes) - self.dead_bytes()
     }
 
-    fn is_sparse(&self) -> bool {
-        is_sparse(self.live_bytes, self.held_bytes())
+    fn is_sparse(&self, core: &StorageCore) -> bool {
+        let live_per_dead = if core.space.is_below_goal() { LIVE_PER_DEAD_BELOW_GOAL } else { LIVE_PER_DEAD };
+        self.dead_bytes() > self.live_bytes / live_per_dead
     }
 }
 
@@ -176,6 +183,25 @@ impl Evacuator {
         }
     }
 
+    /// Takes the files that go with a dropped log out of the dead bytes. Until the next survey they would count twice
+    /// for the balancer, as dead and as free.
+    pub fn on_dropped(&mut self, core: &mut StorageCore, slot: Slot) {
+        let log = core.logs.get(slot).expect("it is being dropped");
+        for segment in log.segments.iter().filter(|segment| segment.is_adopted()) {
+            let Some(file) = self.files.get_mut(&segment.generation) else { continue };
+            let before = file.dead_bytes();
+            file.dropped_names += 1;
+            // A file that is being evacuated was subtracted already.
+            self.dead_bytes = self.dead_bytes.saturating_sub(before - file.dead_bytes());
+        }
+        core.space.set_dead_bytes(self.all_dead_bytes());
+    }
+
+    /// Has the files surveyed, because the disk has fallen below its goal.
+    pub fn on_below_goal(&mut self) {
+        self.is_round_wanted |= !self.files.is_empty();
+    }
+
     /// Leaves the rewriter to a repair for a while, unless the repair waits for room.
     pub fn give_way(&mut self, core: &StorageCore) {
         if self.round.is_some() && !core.space.is_tight() {
@@ -216,7 +242,9 @@ impl Evacuator {
 
     /// Whether the shard has too many dead bytes, or needs all that it can get.
     fn has_cause(&self, core: &StorageCore) -> bool {
-        core.space.is_tight() || self.all_dead_bytes() > core.counts.segment_bytes / LIVE_PER_DEAD
+        core.space.is_tight()
+            || core.space.is_below_goal()
+            || self.all_dead_bytes() > core.counts.segment_bytes / LIVE_PER_DEAD
     }
 
     /// Returns a segment that is to be written anew now. One that cannot be is found again by a later survey.
@@ -286,7 +314,8 @@ impl Evacuator {
                 file.expires_ms = file.expires_ms.max(expires_ms);
                 file.live_bytes += segment.bytes;
                 file.names += 1;
-                if file.names == 1 || self.files.get(&segment.generation).is_some_and(AdoptedFile::is_sparse)
+                if file.names == 1
+                    || self.files.get(&segment.generation).is_some_and(|old| old.is_sparse(core))
                 {
                     file.segments.push((Slot(*slot), log.name(segment)));
                 }
@@ -303,7 +332,7 @@ impl Evacuator {
                 (file.links, file.file_bytes, file.is_settled) = (old.links, old.file_bytes, true);
             }
             // A backup may have linked a file that is about to be copied.
-            if file.links != file.names || (has_cause && file.is_sparse()) {
+            if file.links != file.names || (has_cause && file.is_sparse(core)) {
                 round.uncounted.push(*generation);
             }
         }
@@ -337,7 +366,10 @@ impl Evacuator {
         let is_ready = |file: &AdoptedFile| {
             // If retention is long overdue, it goes by another time or is held back.
             let expires_soon = file.expires_ms.abs_diff(core.wall_ms()) < EXPIRES_SOON_MS;
-            file.is_settled && file.is_sparse() && file.segments.len() as u64 == file.names && !expires_soon
+            file.is_settled
+                && file.is_sparse(core)
+                && file.segments.len() as u64 == file.names
+                && !expires_soon
         };
         round.queue =
             self.files.iter().filter(|(_, file)| is_ready(file)).map(|(&generation, _)| generation).collect();
@@ -384,7 +416,7 @@ impl Evacuator {
             round.queue.pop();
             round.leaving.clone_from(&file.segments);
             round.unfreed_bytes += file.live_bytes;
-            self.dead_bytes -= file.dead_bytes();
+            self.dead_bytes = self.dead_bytes.saturating_sub(file.dead_bytes());
         } else {
             self.at = core.now + BUSY_PAUSE / 2;
         }
@@ -410,7 +442,7 @@ impl Evacuator {
 
     fn end_round(&mut self, core: &StorageCore) {
         let foreign = self.files.values().filter(|file| file.links != file.names).count();
-        self.is_round_wanted |= foreign > 0 || self.files.values().any(AdoptedFile::is_sparse);
+        self.is_round_wanted |= foreign > 0 || self.files.values().any(|file| file.is_sparse(core));
         self.delay = DELAY_PER_FOREIGN_FILE * u32::try_from(foreign).unwrap_or(u32::MAX);
         self.at = core.now;
     }

@@ -189,7 +189,11 @@ impl Storage {
     fn on_space_measured(&mut self, result: Result<ByDisk<DiskRoom>, DiskError>) {
         let has_note_without_file = self.has_note_without_file();
         let Self { core, agenda, scrubber, .. } = self;
+        let was_below_goal = core.space.is_below_goal();
         let has_changed = core.space.on_measured(core.now, result);
+        if core.space.is_below_goal() && !was_below_goal {
+            agenda.evacuator.on_below_goal();
+        }
         if !core.is_serving() {
             return;
         }

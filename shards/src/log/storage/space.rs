@@ -56,6 +56,8 @@ pub(super) struct SharedSpace {
     /// The records of all shards that are still to be written to segments.
     pub unmoved_bytes: AtomicU64,
     pub dead_bytes: AtomicU64,
+    /// See [`DiskSpace::set_free_goal`].
+    pub free_goal_bytes: AtomicU64,
     pub shards_below_floor: AtomicU64,
     /// Whether a shard has the little room that is left, for its evacuation or for a trial.
     pub is_room_taken: AtomicBool,
@@ -139,6 +141,18 @@ impl DiskSpace {
     /// Returns the bytes of adopted files that no log uses, as of each shard's last survey.
     pub fn dead_bytes(&self) -> u64 {
         self.0.dead_bytes.load(Relaxed)
+    }
+
+    /// Has the shards free the dead bytes that they would otherwise keep, while the partitions' disk has less than `bytes`
+    /// free. The balancer counts on that for a disk that it relieves. 0 ends it.
+    #[doc(hidden)]
+    pub fn set_free_goal(&self, bytes: u64) {
+        self.0.free_goal_bytes.store(bytes, Relaxed);
+    }
+
+    #[doc(hidden)]
+    pub fn has_free_goal(&self) -> bool {
+        self.0.free_goal_bytes.load(Relaxed) > 0
     }
 
     /// Returns about how many bytes of records only the journals hold.

@@ -24,6 +24,7 @@ pub(super) struct SpaceGauge {
     levels: ByDisk<SpaceLevel>,
     /// The worse of `levels`, and at least below the floor while the metadata has no room.
     level: SpaceLevel,
+    is_below_goal: bool,
     /// When the last measurement began, and the allocations that the node had completed by then.
     measured_at: Instant,
     completed_bytes: ByDisk<u64>,
@@ -82,6 +83,11 @@ impl SpaceGauge {
 
     pub fn is_tight(&self) -> bool {
         self.level >= SpaceLevel::Tight
+    }
+
+    /// Whether the partitions' disk had less free space than the node's goal at the last measurement.
+    pub fn is_below_goal(&self) -> bool {
+        self.is_below_goal
     }
 
     /// Counts what `op` takes of the free space, and returns it.
@@ -196,6 +202,7 @@ impl SpaceGauge {
             shared.level(journal_disk, for_journal, levels_before.journal),
             shared.level(PARTITIONS, for_partitions, levels_before.partitions),
         );
+        self.is_below_goal = for_partitions < shared.free_goal_bytes.load(Relaxed);
         let of_metadata = if self.is_metadata_refused() { SpaceLevel::BelowFloor } else { SpaceLevel::Ample };
         self.level = self.levels.journal.max(self.levels.partitions).max(of_metadata);
         let figures = |disk: usize, free_bytes: u64| (shared.spare_bytes(disk, free_bytes), free_bytes);

@@ -16,6 +16,7 @@ use super::leader::is_linked;
 use super::{ControlPlanes, SimClusterEvent};
 use crate::checkers::CheckResult;
 use crate::checkers::balance::{BalanceChecker, check_even, ensure, partitions};
+use crate::checkers::relief::RelievedDisk;
 use crate::cluster::apps::Apps;
 use crate::cluster::balancing::BalancingScenario;
 use crate::cluster::plane::ClusterCx;
@@ -33,6 +34,8 @@ pub(super) struct Balancers {
     /// The balancer of each node that has started, and whether it waits for a reply.
     nodes: BTreeMap<usize, (NodeBalancer, bool)>,
     pub checker: BalanceChecker,
+    /// The first node's disk, which has a size only if the run has a full disk.
+    disk: RelievedDisk,
     moves_seen: u64,
     quiet_for: Duration,
 }
@@ -74,6 +77,9 @@ impl ControlPlanes {
         let run = cx.config.balancing.as_ref().expect("only such runs have balancers");
         cx.later.push((cx.now + STEP, SimClusterEvent::Balance));
         self.operate_balancer(run, cx);
+        if run.has_full_disk {
+            self.balancers.disk.step(cx.now, node_id(0), self.oracle.newest(), run);
+        }
         for node in 0..cx.config.nodes {
             let control = self.members[node].host.control.as_ref().filter(|_| cx.net.runs(node, cx.now));
             let (Some(control), Some((balancer, waits @ false))) =
@@ -83,7 +89,9 @@ impl ControlPlanes {
             };
             let (clock, image) = (cx.net.clock(node, cx.now), control.image());
             if balancer.poll_survey(clock, image) {
-                balancer.handle_reports(clock, image, &reports(self.oracle.newest(), run, cx));
+                let mut reports = reports(self.oracle.newest(), run, cx);
+                reports.entry(node_id(0)).and_modify(|report| report.disk = self.balancers.disk.report());
+                balancer.handle_reports(clock, image, &reports);
             }
             let changes = balancer.poll_changes(clock, image);
             if !changes.is_empty() {
@@ -125,7 +133,7 @@ impl ControlPlanes {
     fn check_rest(&mut self, run: &BalancingScenario) -> CheckResult {
         let is_left_alone = self.is_healing && self.apps.as_ref().is_none_or(Apps::is_over);
         let is_whole = is_left_alone && self.why_replicas_unrecovered().is_none();
-        let Balancers { checker, moves_seen, quiet_for, .. } = &mut self.balancers;
+        let Balancers { checker, disk, moves_seen, quiet_for, .. } = &mut self.balancers;
         let has_moved = std::mem::replace(moves_seen, checker.moves) != checker.moves;
         // Applications add partitions, whose average traffic rises for long. They and users have too few to be even.
         let is_steady = self.apps.is_none() && self.plot.is_none();
@@ -133,7 +141,12 @@ impl ControlPlanes {
             "a steady load has moved a partition".into()
         })?;
         *quiet_for = if is_whole && !has_moved { *quiet_for + STEP } else { Duration::ZERO };
-        if *quiet_for == REST && is_steady { check_even(self.oracle.newest(), run) } else { Ok(()) }
+        disk.check(&checker.reliefs, *quiet_for == REST)?;
+        if *quiet_for == REST && is_steady && !run.has_full_disk {
+            check_even(self.oracle.newest(), run)
+        } else {
+            Ok(())
+        }
     }
 }
 

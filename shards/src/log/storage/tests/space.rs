@@ -616,3 +616,41 @@ fn a_start_that_lacks_memory_and_room_moves_only_what_its_memory_cannot_hold() {
     assert!(node.least_free > 50 * 1024, "{}", node.least_free);
     node.rig.check_recovered();
 }
+
+#[test]
+fn a_disk_below_its_goal_gives_back_dead_bytes_that_it_would_keep_and_no_more() {
+    for goal_bytes in [0, FILE_BYTES as u64 / 4] {
+        let mut node = Node::new(1, true);
+        node.fill(10, 8 * FILE_BYTES as u64);
+        node.idle(30);
+        let (before, space) = (adopted(&node.rig).len(), node.rig.space.clone().unwrap());
+        node.rig.drop_log(9);
+        node.idle(5);
+        let (free_bytes, kept) = (node.rig.disk.free(), adopted(&node.rig).len());
+        assert!(kept < before && !node.rig.storage.core.space.is_tight());
+        space.set_free_goal(if goal_bytes > 0 { free_bytes + goal_bytes } else { 0 });
+        node.rig.append(0, 100, Urgency::Sync).unwrap();
+        node.idle(60);
+        let left = adopted(&node.rig).len();
+        assert_eq!(left < kept, goal_bytes > 0);
+        assert!(
+            left > 0 && (goal_bytes == 0 || node.rig.disk.free() >= free_bytes + goal_bytes),
+            "{left} of {kept}"
+        );
+        node.rig.check_contents();
+    }
+}
+
+#[test]
+fn a_file_that_goes_with_its_last_log_has_no_dead_bytes_any_more() {
+    let mut node = Node::new(1, true);
+    node.fill(10, 8 * FILE_BYTES as u64);
+    node.idle(30);
+    node.keep_only(1);
+    let space = node.rig.space.clone().unwrap();
+    while space.dead_bytes() < 4 * FILE_BYTES as u64 {
+        node.idle(1);
+    }
+    node.rig.drop_log(0);
+    assert!(space.dead_bytes() <= 2 * FILE_BYTES as u64, "only the journal's files are left");
+}
