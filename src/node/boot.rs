@@ -255,7 +255,7 @@ fn boot_on_this_thread(
     } = metadata_files::open(config, &data_dir)?;
     #[cfg(feature = "remote")]
     let bucket = crate::runtime::bucket::OpenedBucket::new(&config.storage.remote, storage.is_new())?;
-    mounts::record(data_dir.path());
+    mounts::record(data_dir.path(), Some(log_dir_id));
     let first_id = metadata_files::first_producer_id_after_restore(data_dir.path(), &image);
     let (disk, is_new) = (storage.disk(), storage.is_new());
     let (events_sender, mut events) = mpsc::unbounded_channel();

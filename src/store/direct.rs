@@ -1,5 +1,5 @@
 //! A file with synchronous writes: each write is durable when it returns. Writes bypass the page cache if the file
-//! system supports direct I/O.
+//! system supports direct I/O in units of [`BLOCK`].
 //!
 //! The thread that writes the file owns it.
 
@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
+use highwater_shards::reactor::file_system::fits_direct_io;
 use highwater_shards::refusals::Feature;
 use redb::StorageBackend;
 use rustix::fs::OFlags;
@@ -37,6 +38,7 @@ impl DirectFile {
         let writer = match open(OFlags::DSYNC | direct) {
             // The file system does not support direct I/O.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => open(OFlags::DSYNC)?,
+            Ok(file) if !fits_direct_io(&file) => open(OFlags::DSYNC)?,
             opened => opened?,
         };
         Ok(Self { writer, reader: File::open(path)? })

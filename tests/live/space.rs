@@ -13,12 +13,11 @@ use kafka_protocol::messages::DeleteTopicsRequest;
 
 use crate::cluster::{Fleet, highwater, wait_for_leader};
 use crate::harness::load::{leader_of, wait_in_sync};
-use crate::harness::small_disk::{BTRFS, EXT4, FileSystem, SmallDisk, run, small_disk};
+use crate::harness::small_disk::{BTRFS, EXT4, FileSystem, SmallDisk, XFS, run, small_disk};
 use crate::node::{Home, adopted_files, total, wait_for};
 use crate::records::{Producer, batch};
 use crate::wire::{Conn, NONE, topic_name};
 
-const XFS: FileSystem = FileSystem { mkfs: &["mkfs.xfs", "-q"], mount_options: "loop" };
 /// XFS needs 300 MiB.
 const DISK_BYTES: u64 = 384 << 20;
 const RECORD_BYTES: usize = 200_000;
@@ -344,4 +343,109 @@ fn three_nodes_at_their_floors_free_their_disks_and_get_in_sync_again() {
     wait_in_sync(homes[0].client, "orders", 1);
     drop(nodes);
     disks.iter().for_each(SmallDisk::unmount);
+}
+
+#[test]
+fn a_subvolume_is_no_second_disk() {
+    let home = Home::new("subvolume").small_journal().set("cores.shard_count", "1");
+    let disk = match SmallDisk::mount(&home, DISK_BYTES, &BTRFS) {
+        Ok(disk) => disk,
+        Err(why) => return writeln!(std::io::stderr(), "SKIPPED, no btrfs: {why}").unwrap(),
+    };
+    let home = home.data_in(&disk.folder);
+    fs::create_dir_all(&home.data).unwrap();
+    run(Command::new("btrfs").args(["subvolume", "create"]).arg(home.data.join("partitions"))).unwrap();
+    let node = home.start();
+    let (is_ok, said) = highwater(&["cluster", "disk", "--admin", &home.admin.to_string()]);
+    assert!(is_ok && !said.contains("has two disks"), "{said}");
+    assert!(node.stop().success());
+    disk.unmount();
+}
+
+#[test]
+fn a_disk_with_sectors_of_16_kib_is_used_through_the_page_cache() {
+    let home = Home::new("large-sectors").small_journal().set("cores.shard_count", "1");
+    let disk = match SmallDisk::mount_with_sectors(&home, DISK_BYTES, 16 << 10) {
+        Ok(disk) => disk,
+        Err(why) => return writeln!(std::io::stderr(), "SKIPPED, no such disk: {why}").unwrap(),
+    };
+    let home = home.data_in(&disk.folder);
+    let node = home.start();
+    let mut writer = Writer::new(from_ref(&home), [1], 1);
+    wait_for("20 MB of records", || writer.fill(|writer| writer.orders.len() >= 50).ok());
+    node.kill();
+    writer.leaders.clear();
+    let node = home.start();
+    let (is_sound, said) = highwater(&["log", "verify", "--admin", &home.admin.to_string()]);
+    assert!(is_sound, "{said}");
+    writer.check_recovery(from_ref(&home));
+    let said = highwater(&["tune", "check", home.data.to_str().unwrap()]).1;
+    assert!(said.contains("no direct I/O in units of 4 KiB"), "{said}");
+    assert!(node.stop().success());
+    disk.unmount();
+}
+
+#[test]
+fn a_bind_mount_from_the_same_file_system_is_known_as_a_mount() {
+    let home = Home::new("bind-mounts").small_journal().set("cores.shard_count", "1");
+    let Some(disk) = small_disk(&home, DISK_BYTES) else { return };
+    let home = home.data_in(&disk.folder);
+    let bind = |volume: &str, name: &str| {
+        let [volume, folder] = [disk.folder.join(volume), home.data.join(name)];
+        [&volume, &folder].into_iter().for_each(|path| fs::create_dir_all(path).unwrap());
+        run(Command::new("mount").arg("--bind").arg(volume).arg(folder)).unwrap();
+    };
+    let unbind = |name: &str| {
+        wait_for("the volume to be let go", || run(Command::new("umount").arg(home.data.join(name))).ok())
+    };
+    let refusal = || highwater(&["config", "check", "--data-dir", home.data.to_str().unwrap()]).1;
+    bind("first", "partitions");
+    bind("second", "journal-0");
+    let node = home.start();
+    let mut writer = Writer::new(from_ref(&home), [1], 1);
+    wait_for("some records", || writer.fill(|writer| writer.orders.len() >= 5).ok());
+    assert!(node.stop().success());
+    unbind("partitions");
+    assert!(refusal().contains("which is not there"), "{}", refusal());
+    bind("second", "partitions");
+    assert!(refusal().contains("holds the disk for `journal-0`"), "{}", refusal());
+    unbind("partitions");
+    bind("first", "partitions");
+    let home = home.set("cores.shard_count", "2");
+    let node = home.start();
+    writer.leaders.clear();
+    wait_for("a record", || writer.order(100).ok());
+    let records = wait_for("the records", || writer.leader("orders", 0).try_read_all("orders", 0, 0).ok());
+    assert_eq!(records.len(), writer.orders.len());
+    assert!(node.stop().success());
+}
+
+#[test]
+fn a_leader_with_a_full_disk_passes_its_producers_to_the_replicas_with_room() {
+    let mut fleet = Fleet::new("one-full", 3);
+    let Some(disk) = small_disk(&fleet.homes[0], 256 << 20) else { return };
+    let first = fleet.homes.remove(0).data_in(&disk.folder);
+    fleet.homes.insert(0, first);
+    let (nodes, homes) = (fleet.start(), &fleet.homes[..]);
+    wait_for_leader(&Vec::from_iter(homes));
+    let mut writer = Writer::new(homes, [1, 2, 3], 1);
+    let ballast = File::create(disk.folder.join("ballast")).unwrap();
+    rustix::fs::fallocate(&ballast, rustix::fs::FallocateFlags::empty(), 0, (free_mib(&homes[0]) - 8) << 20)
+        .unwrap();
+    wait_for("a refusal", || (writer.order(100) == Err(KAFKA_STORAGE_ERROR)).then_some(()));
+    wait_for("a record", || writer.order(100).ok());
+    assert_ne!(leader_of(&writer.clients, "orders", 0), Some(homes[0].client));
+    // This is the first record that the other partition refuses.
+    let produce = r#"echo record | "$0" topic produce logs --bootstrap "$1""#;
+    run(Command::new("sh").args([
+        "-c",
+        produce,
+        env!("CARGO_BIN_EXE_highwater"),
+        &homes[1].client.to_string(),
+    ]))
+    .unwrap();
+    ballast.set_len(0).unwrap();
+    wait_in_sync(homes[0].client, "orders", 1);
+    drop((nodes, ballast));
+    disk.unmount();
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{OwnedFd, RawFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -332,7 +332,7 @@ pub fn start_with<M: Machine + 'static>(
             doorbell: Arc::clone(&mail.doorbell),
         });
         let device = devices
-            .entry(device_of(&setup.journal_dir))
+            .entry(super::file_system::device_of(&setup.journal_dir))
             .or_insert_with(|| Arc::new(SharedDevice::new(count)));
         let start = ShardThreadArgs {
             device_handle: DeviceHandle { device: Arc::clone(device), doorbells: Arc::clone(&doorbells) },
@@ -374,12 +374,6 @@ pub fn start_with<M: Machine + 'static>(
         exits: ShardExits { channel: exits, cancel_on_drop: Vec::new() },
         threads,
     })
-}
-
-/// Returns the number of the file system on which `dir` is or will be created.
-fn device_of(dir: &Path) -> Option<u64> {
-    let dir = std::path::absolute(dir).ok()?;
-    dir.ancestors().find_map(|dir| rustix::fs::stat(dir).ok()).map(|stat| stat.st_dev)
 }
 
 /// A handle to a shard that was launched but is not serving yet. Dropping the handle ends the shard.

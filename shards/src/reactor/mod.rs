@@ -11,6 +11,8 @@ pub mod boot;
 pub mod clock;
 #[doc(hidden)]
 pub mod file_cores;
+#[doc(hidden)]
+pub mod file_system;
 #[cfg(feature = "glommio")]
 pub mod glommio;
 #[cfg_attr(not(internals), doc(hidden))]

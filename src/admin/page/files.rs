@@ -38,7 +38,7 @@ impl AdminPage {
 /// Compares the free space of the data directory `root` with the floor, as the shards do. It blocks.
 pub(super) fn measure_space(root: &Path, space: &DiskSpace) -> SpaceFigures {
     let folders = [root.to_owned(), root.join(PARTITIONS)];
-    let disk_of = |folder: &PathBuf| Some((std::fs::metadata(folder).ok()?.dev(), data_dir::space(folder)?));
+    let disk_of = |folder: &PathBuf| Some((data_dir::device_of(folder), data_dir::space(folder)?));
     let disks = folders.iter().filter_map(disk_of).collect_tree::<BTreeMap<_, _>>();
     let free_bytes = disks.values().map(|&(_, free)| free).min();
     let for_starts = reserve::NAMES.iter().map(|name| root.join(name));

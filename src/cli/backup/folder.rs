@@ -27,6 +27,7 @@ use highwater_runtime::data_dir::{
     DataDir, DataDirError, EVACUATION_RESERVE, LOCK, OLDER_COPY, PARTITIONS, RESTORED, mounts,
 };
 use highwater_runtime::drill;
+use highwater_runtime::owner::DataDirOwner;
 use highwater_store::{self, FILE_NAME, StoreConfig, StoreError};
 
 const MANIFEST: &str = "manifest.json";
@@ -220,7 +221,7 @@ fn restore_with(
     if let Some(node) = drilled {
         step(&format!("the drill has the cluster id {}", drill::convert(data_dir, node)?));
     }
-    mounts::record(data_dir);
+    mounts::record(data_dir, DataDirOwner::read(data_dir).map(|owner| owner.log_dir_id));
     names(data_dir)
         .map_err(file_error(data_dir))?
         .iter()

@@ -315,6 +315,10 @@ fn file_system(host: &KernelFiles, folder: &Path) -> Option<TuneFinding> {
     let kind = host.mount_of(folder)?.kind;
     let now = format!("{kind} at {}", folder.display());
     let why = match &*kind {
+        "ext3" | "ext4" | "xfs" if lacks_direct_io(folder) => {
+            "no direct I/O in units of 4 KiB, so the journal goes through the page cache and is slower; use sectors of at \
+             most 4 KiB"
+        }
         "ext3" | "ext4" | "xfs" | "btrfs" => return Some(Fine.because(now)),
         "tmpfs" | "ramfs" => "nothing survives a restart of the host",
         _ if ["nfs", "cifs", "smb", "fuse"].iter().any(|remote| kind.starts_with(remote)) => {
@@ -323,6 +327,13 @@ fn file_system(host: &KernelFiles, folder: &Path) -> Option<TuneFinding> {
         _ => "not measured; ext4 and xfs are known to work",
     };
     Some(Advice.because(format!("{now}: {why}")))
+}
+
+/// Only a file tells. One without a name leaves nothing behind.
+fn lacks_direct_io(folder: &Path) -> bool {
+    use rustix::fs::{Mode, OFlags};
+    let file = rustix::fs::open(folder, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR);
+    file.is_ok_and(|file| !highwater_shards::reactor::file_system::fits_direct_io(file))
 }
 
 fn rotates(host: &KernelFiles, disk: &str) -> Option<bool> {

@@ -9,12 +9,12 @@ pub mod mounts;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use highwater_shards::ids::ShardId;
 use highwater_shards::log::disk::FolderName;
+use highwater_shards::reactor::file_system;
 use rustix::fs::{FlockOperation, flock};
 
 /// Name of a marker file. If the file exists, the directory's metadata must not be used. The file contains the reason.
@@ -56,7 +56,7 @@ pub enum DataDirError {
         /// The operating system's error.
         error: io::Error,
     },
-    /// A folder that was on a file system of its own is empty or missing.
+    /// A folder that was on a mount of its own is empty or missing.
     #[error(
         "{} was on a disk of its own, which is not there: mount that disk, and start the node again. If the disk is lost \
          and a new one is in its place, first create the empty file {}",
@@ -66,6 +66,19 @@ pub enum DataDirError {
     NotMounted {
         /// The folder within the data directory.
         folder: PathBuf,
+    },
+    /// A folder has the marker of another folder, or of another node's disk.
+    #[error(
+        "{} holds {found}: mount each disk in its own place, and start the node again. Only if you are sure that the \
+         folder has the right files, make the file {} empty instead",
+        folder.display(), folder.join(mounts::MARKER).display()
+    )]
+    #[non_exhaustive]
+    WronglyMounted {
+        /// The folder within the data directory.
+        folder: PathBuf,
+        /// What its marker says that it is.
+        found: String,
     },
 }
 
@@ -250,7 +263,7 @@ pub fn space(folder: &Path) -> Option<(u64, u64)> {
 /// Returns the device on which `folder` lies, or will lie once it is created.
 #[doc(hidden)]
 pub fn device_of(folder: &Path) -> u64 {
-    folder.ancestors().find_map(|path| path.metadata().ok()).map_or(0, |found| found.dev())
+    file_system::device_of(folder).unwrap_or(0)
 }
 
 /// The content of the file [`OLDER_COPY`].

@@ -21,6 +21,7 @@ pub struct FileSystem {
 
 pub const EXT4: FileSystem =
     FileSystem { mkfs: &["mkfs.ext4", "-q", "-F", "-m", "0", "-b", "4096"], mount_options: "loop" };
+pub const XFS: FileSystem = FileSystem { mkfs: &["mkfs.xfs", "-q"], mount_options: "loop" };
 /// It copies on write and compresses, as ZFS does.
 pub const BTRFS: FileSystem =
     FileSystem { mkfs: &["mkfs.btrfs", "-q"], mount_options: "loop,compress-force=lzo" };
@@ -33,6 +34,22 @@ impl SmallDisk {
         File::create(&disk.image).unwrap().set_len(size).unwrap();
         run(Command::new(kind.mkfs[0]).args(&kind.mkfs[1..]).arg(&disk.image))?;
         disk.mount_again()?;
+        Ok(disk)
+    }
+
+    /// Like [`Self::mount`], with XFS on a device that has sectors of this size.
+    pub fn mount_with_sectors(home: &Home, size: u64, sector_bytes: u32) -> Result<Self, String> {
+        let disk = Self { image: home.root.join("disk.image"), folder: home.root.join("disk"), kind: &XFS };
+        fs::create_dir_all(&disk.folder).unwrap();
+        File::create(&disk.image).unwrap().set_len(size).unwrap();
+        // A device that is detached while it is mounted goes with its mount.
+        let script = r#"device=$(losetup --find --show --sector-size $0 "$1") || exit
+            trap 'losetup --detach $device' EXIT
+            mkfs.xfs -q -b size=$0 -s size=$0 $device && mount $device "$2""#;
+        run(Command::new("sh")
+            .args(["-c", script, &sector_bytes.to_string()])
+            .arg(&disk.image)
+            .arg(&disk.folder))?;
         Ok(disk)
     }
 

@@ -19,6 +19,7 @@ use super::partitions::{FileFlush, PartitionsDir};
 use super::read::FileRead;
 use super::{Fd, c_string, checked, direct_io, disk_error};
 use crate::log::disk::{DiskError, DiskEvent, FileName, FolderName, OpNo};
+use crate::reactor::file_system::fits_direct_io;
 
 pub(super) enum FileAction {
     Put(VectoredWrite),
@@ -198,6 +199,10 @@ impl FileJob {
             Ok(_) => {
                 // SAFETY: the kernel opened the descriptor for us just now, and nobody else knows its number.
                 let opened = unsafe { OwnedFd::from_raw_fd(result) };
+                if self.access.contains(OFlags::DIRECT) && !fits_direct_io(&opened) {
+                    self.access.remove(direct_io());
+                    return None;
+                }
                 // In an adopted file with many names, what follows a read belongs to other partitions.
                 let is_shared = self.access == OFlags::RDONLY
                     && rustix::fs::fstat(&opened).is_ok_and(|stat| stat.st_nlink > 2);

@@ -26,6 +26,7 @@ use super::dontcache::DontCacheSupport;
 use super::removal::unless_missing;
 use super::{Fd, TEMPORARY, TRANSFER_MAX, checked, direct_io};
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, OpNo, SECTOR};
+use crate::reactor::file_system::fits_direct_io;
 use crate::reactor::lifecycle::StartError;
 use crate::spares;
 
@@ -60,7 +61,14 @@ impl JournalDir {
             Err(e) => return Err(failed(e.into())),
         };
         let direct = match rustix::fs::openat(&dir, &*tested, flags | direct_io(), Mode::from(FILE_MODE)) {
-            Ok(_) => true,
+            Ok(file) if fits_direct_io(&file) => true,
+            Ok(_) => {
+                warn!(
+                    dir = %path.display(),
+                    "the disk takes no direct I/O in units of 4 KiB: the journal goes through the page cache and is slower"
+                );
+                false
+            }
             Err(Errno::INVAL) => {
                 warn!(
                     dir = %path.display(),
