@@ -20,6 +20,7 @@
 //! | `from-kafka`, an empty file that may be missing | 1 | bd18c05 |
 //! | `from-kafka` with the text `2`, which older releases take for the empty file | 2 | a72201e |
 //! | `drill`, `founded-by-mistake`, `mounts` and `*/mounted`, which may be missing | 1 | 73acfd7 |
+//! | `mounts` and `*/mounted` with a label, which older releases ignore | 2 | df23807 |
 //! | `founder`, which may be missing | 1 | de23769 |
 //! | snapshots of an embedding application's state (`residents/*`) | 1 | 17d335f |
 //! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
