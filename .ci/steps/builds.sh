@@ -34,7 +34,7 @@ features() {
       done
       ;;
     core) set -- raft swim kafka metrics compression mimalloc ;;&
-    network) set -- tls quic remote mirror glommio ;;&
+    network) set -- parts-tls parts-quic swim,parts-quic node,parts-quic tls quic remote mirror glommio ;;&
     *) for name; do cargo check --locked -p highwater --no-default-features --features "$name" --lib; done ;;
   esac
 }

@@ -52,6 +52,12 @@ services() {
   script 1800 faults/services.py "$built/highwater" "$built/examples/ledger"
 }
 
+own_log() {
+  build
+  script 900 faults/own_log.py "$built/examples/own_log"
+  script 900 faults/own_log.py "$built/examples/own_log" --quic --seed 2
+}
+
 # Apache Kafka and a node get the same settings and the same random requests.
 differential() {
   build

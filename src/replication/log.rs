@@ -1,4 +1,4 @@
-//! The log that a program brings, and the searches for leader epochs in it.
+//! The log that a program brings.
 
 use std::io;
 
@@ -24,7 +24,8 @@ impl Entry {
 
 /// One replica's entries. The manager calls one method at a time, and lets each finish.
 ///
-/// After an error, the log must be as its [`Self::end`] says.
+/// After an error, the log must be as its [`Self::end`] says. A method must not block its thread: hand slow work to
+/// another thread, so that a log that hangs holds up no other.
 pub trait Log: 'static {
     /// Returns the offset after the last entry.
     fn end(&self) -> u64;
@@ -35,7 +36,7 @@ pub trait Log: 'static {
     /// Returns the entry at `from`, and as many after it as keep their payloads within `bytes_max`.
     fn read(&mut self, from: u64, bytes_max: usize) -> impl Future<Output = io::Result<Vec<Entry>>>;
 
-    /// Removes the entries from `end` on. They were never committed.
+    /// Removes the entries from `end` on. They were never committed. Flush this, even if appends are not flushed.
     fn truncate(&mut self, end: u64) -> impl Future<Output = io::Result<()>>;
 
     /// Returns the offset of the first entry, for a log that deletes old ones. It may delete only below the high
@@ -50,30 +51,27 @@ pub trait Log: 'static {
             Err(io::Error::other(format!("the leader's log begins at {offset}: implement `Log::start_at`")))
         }
     }
+
+    /// Deletes the entries before `offset`, or as many of them as suits the log. Only a program that calls `trim` needs
+    /// this.
+    fn delete_before(&mut self, offset: u64) -> impl Future<Output = io::Result<()>> {
+        let why =
+            format!("the log cannot delete the entries before {offset}: implement `Log::delete_before`");
+        std::future::ready(Err(io::Error::new(io::ErrorKind::Unsupported, why)))
+    }
 }
 
-/// Returns the epoch of the entry before `offset`, if the log has that entry.
-pub(super) async fn epoch_before(log: &mut impl Log, offset: u64) -> io::Result<Option<u32>> {
-    if offset <= log.start() || offset > log.end() {
-        return Ok(None);
-    }
-    let entries = log.read(offset - 1, 0).await?;
-    entries
-        .first()
-        .map(|entry| Some(entry.epoch))
-        .ok_or_else(|| io::Error::other(format!("offset {} is missing", offset - 1)))
+/// Returns about the size of an entry in a message.
+pub(crate) fn encoded_len(entry: &Entry) -> usize {
+    entry.payload.len() + 9
 }
 
-/// Returns the offset after the last entry of `epoch` or an earlier one. Epochs never fall along a log.
-pub(super) async fn end_of_epoch(log: &mut impl Log, epoch: u32) -> io::Result<u64> {
-    let (mut low, mut high) = (log.start(), log.end());
-    while low < high {
-        let middle = low + (high - low) / 2;
-        if epoch_before(log, middle + 1).await? <= Some(epoch) {
-            low = middle + 1;
-        } else {
-            high = middle;
-        }
-    }
-    Ok(low)
+/// Returns how many of `entries` fit into `bytes_max`. The first always does.
+pub(crate) fn fitting<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: usize) -> usize {
+    let mut bytes = 0;
+    let fits = |(index, entry): &(usize, &Entry)| {
+        bytes += encoded_len(entry);
+        *index == 0 || bytes <= bytes_max
+    };
+    entries.enumerate().take_while(fits).count()
 }

@@ -42,6 +42,7 @@ RULES, POWER, SMALL = "rules", "power", "small"
 # The simulator's arguments for each world, and the number of seeds after which a search gives up.
 WORLDS = {
     "log": ("--node log", 1000),
+    "ownlog": ("--node own_log", 5000),
     "raft": ("--node raft", 2000),
     "regions": ("--node regions", 500),
     "cluster": ("--scenario plain", 10_000),

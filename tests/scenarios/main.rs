@@ -14,6 +14,7 @@ mod crashes;
 mod disks;
 mod kept_seeds;
 mod logs;
+mod own_log;
 mod planted_bugs;
 mod raft_sabotage;
 mod rafts;

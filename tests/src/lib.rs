@@ -29,6 +29,7 @@
 //! - [`small`] runs every script of faults, up to a depth, on one partition.
 //! - [`logs`] simulates the log of one shard.
 //! - [`rafts`] simulates the metadata Raft group.
+//! - [`own_log`] simulates the replication of logs that a program stores itself.
 //! - [`shrink`] finds the faults that a failing run needs.
 //! - [`args`] parses the command lines of the simulator and the fuzzer.
 
@@ -55,6 +56,7 @@ pub mod links;
 pub mod logs;
 pub mod net;
 pub mod node;
+pub mod own_log;
 pub mod plane;
 pub mod producer;
 pub mod rafts;

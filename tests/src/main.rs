@@ -20,7 +20,7 @@ use highwater_sim::cluster::scenario::Scenario;
 use highwater_sim::config::AppFeatures;
 use highwater_sim::run::{NodeKind, RunParams};
 use highwater_sim::world::FaultChoice;
-use highwater_sim::{logs, rafts, shrink};
+use highwater_sim::{logs, own_log, rafts, shrink};
 
 const BALANCER: &str = "balancer";
 const CLOUD_VOLUMES: &str = "cloud_volumes";
@@ -41,7 +41,8 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
   --node W       sim: a cluster of one node behind the simulator's protocol; kafka: behind Kafka's;
                  log: the log of one shard alone; control: the same as --scenario metadata;
                  raft: the Raft group of the metadata, on openraft and redb;
-                 regions: that group with gossip and the control cores, on far links; cluster: nodes that
+                 regions: that group with gossip and the control cores, on far links;
+                 own_log: coordinators or managers, with logs of a program; cluster: nodes that
                  replicate, with all their shards and control planes, where the seed's range selects the scenario
                  (default: sim for two seeds, kafka for the next two, and so on)
   --with A,B     only those of the seeds that have drawn these features, such as services, queues, bucket, users
@@ -95,6 +96,8 @@ enum SimRun {
     Raft(u64),
     /// Simulates that group with gossip and the control cores on far links, with this seed.
     Regions(u64),
+    /// Simulates the replication of a program's own logs, with this seed.
+    OwnLog(u64),
 }
 
 /// The result of a [`SimRun`].
@@ -117,6 +120,7 @@ impl SimRun {
             None => Self::Nodes(job),
             Some("log") => Self::Log(seed),
             Some("raft") => Self::Raft(seed),
+            Some("own_log") => Self::OwnLog(seed),
             Some("regions") => Self::Regions(seed),
             Some(name) => {
                 Self::Nodes(RunParams { node: NodeKind::ALL.into_iter().find(|n| n.name() == name)?, ..job })
@@ -140,6 +144,10 @@ impl SimRun {
                 let o = rafts::regions::run(seed, print);
                 (o.hash, o.time, o.violation, o.counts.named())
             }
+            Self::OwnLog(seed) => {
+                let o = own_log::run(seed, print);
+                (o.hash, o.time, o.violation, o.counts.named().collect())
+            }
             Self::Raft(seed) => {
                 let o = rafts::run(seed, None, print);
                 (o.hash, o.time, o.violation, o.counts.named())
@@ -159,6 +167,7 @@ impl fmt::Display for SimRun {
             Self::Log(seed) => ("log", seed),
             Self::Raft(seed) => ("raft", seed),
             Self::Regions(seed) => ("regions", seed),
+            Self::OwnLog(seed) => ("own_log", seed),
         };
         write!(f, "cargo run --release -p highwater-sim -- --node {node} --seed {seed} --trace")
     }

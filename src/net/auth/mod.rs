@@ -83,6 +83,8 @@ pub(crate) const TLS_KEY: &MacLabel = b"highwater peers: tls key";
 #[cfg(feature = "quic")]
 pub(crate) const QUIC_TOKEN: &MacLabel = b"highwater quic: initial ";
 #[cfg(feature = "quic")]
+pub(crate) const QUIC_RESET: &MacLabel = b"highwater quic: reset   ";
+#[cfg(feature = "quic")]
 const PROOF_OVER_QUIC: &MacLabel = b"highwater quic: dialer  ";
 
 /// The secret that all nodes of a cluster share. It is wiped when it is dropped, and can be neither copied nor printed.

@@ -41,6 +41,7 @@
 
 mod accept;
 mod dial;
+mod reset;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -55,7 +56,7 @@ use std::sync::Arc;
 use highwater_metadata::image::Incarnation;
 use highwater_shards::ids::NodeId;
 use quinn::congestion::BbrConfig;
-use quinn::{Connection, EndpointConfig, RecvStream, SendStream, TokioRuntime, TransportConfig, VarInt};
+use quinn::{Connection, RecvStream, SendStream, TokioRuntime, TransportConfig, VarInt};
 use tokio::task::AbortHandle;
 
 use self::dial::QuicRoute;
@@ -108,7 +109,7 @@ impl Peers {
     pub fn serve_quic(&self, socket: Arc<SharedSocket>, options: QuicOptions) -> io::Result<()> {
         let inner = &self.inner;
         let transport = Arc::new(transport(&inner.config, options.uses_bbr));
-        let mut config = EndpointConfig::default();
+        let mut config = reset::endpoint_config(&inner.credentials().secrets[0], self.me(), options.port);
         // This bit tells QUIC from gossip.
         config.grease_quic_bit(false);
         let trust =
