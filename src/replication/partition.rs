@@ -5,7 +5,9 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -80,7 +82,7 @@ impl<L: Log> ManagedReplica<L> {
             };
             let _ = reply.send(async { work(&mut log?).await }.await);
         });
-        outcome.await.unwrap_or_else(|_| Err(io::Error::other("a method of the log has panicked")))
+        outcome.await.unwrap_or_else(|_| Err(io::Error::other("its task has ended")))
     }
 
     /// Drops the log, once its last method has returned.
@@ -179,6 +181,10 @@ impl<L> ManagedReplica<L> {
 
     async fn watch<T>(&self, call: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let mut call = std::pin::pin!(call);
+        let mut call = std::future::poll_fn(|cx| {
+            let panicked = |_| Poll::Ready(Err(io::Error::other("one of its methods has panicked")));
+            catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(cx))).unwrap_or_else(panicked)
+        });
         let outcome = match tokio::time::timeout(self.hangs_after, &mut call).await {
             Ok(outcome) => outcome,
             Err(_) => {

@@ -161,7 +161,7 @@ impl<L: Log> CoordinatorShared<L> {
             }
         };
         self.waits_for
-            .replace("a majority of the nodes must run, and no other process may have its id".into());
+            .replace(format!("a majority of the nodes must run, and no other process may have its id. If the cluster has replaced {}, empty that folder", data_dir.display()));
         let cluster = cluster_id(&founders);
         self.peers.set_cluster(cluster);
 

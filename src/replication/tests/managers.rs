@@ -61,6 +61,7 @@ fn former_leader_starts_again_where_its_trimmed_successor_does() {
         let logs = [Memory::with(90, &[(1, 30)]), Memory::with(0, &[(0, 100)])];
         let rig = Rig::start(&logs, &Assignment { epoch: 1, ..Assignment::new(NODES[..2].to_vec(), 2) });
         until(|| logs[1].end() == 120 && logs[1].start() == 90).await;
+        assert_eq!(logs[1].0.borrow().truncations, 0);
         assert_eq!(rig.manager(1).read(0, 10, 0).await.unwrap_err().kind(), ErrorKind::Unknown);
     });
 }

@@ -34,6 +34,7 @@ struct MemoryState {
     fails: bool,
     hangs: bool,
     appends: usize,
+    truncations: usize,
     entries_read: usize,
 }
 
@@ -86,6 +87,7 @@ impl Log for Memory {
     }
 
     async fn truncate(&mut self, end: u64) -> io::Result<()> {
+        self.0.borrow_mut().truncations += 1;
         let len = (end - self.start()) as usize;
         self.0.borrow_mut().entries.truncate(len);
         Ok(())

@@ -14,6 +14,8 @@ mod log;
 mod node;
 mod world;
 
+use std::cell::Cell;
+use std::sync::Once;
 use std::time::Duration;
 
 use crate::checkers::Violation;
@@ -51,5 +53,18 @@ pub struct OwnLogOutcome {
 pub fn run(seed: u64, print: bool) -> OwnLogOutcome {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build().expect("it needs nothing of the system");
-    tokio::task::LocalSet::new().block_on(&runtime, world::run(seed, print))
+    // tokio ends only the task that has panicked, and the run would go on without it.
+    thread_local!(static PANIC: Cell<Option<String>> = const { Cell::new(None) });
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let usual = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            PANIC.set(Some(panic.to_string()));
+            usual(panic);
+        }));
+    });
+    PANIC.take();
+    let outcome = tokio::task::LocalSet::new().block_on(&runtime, world::run(seed, print));
+    let panic = PANIC.take().map(|what| Violation { checker: "no panic", what });
+    OwnLogOutcome { violation: panic.or(outcome.violation), ..outcome }
 }
