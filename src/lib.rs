@@ -20,8 +20,9 @@
 //! | part | what it does | feature |
 //! |---|---|---|
 //! | [`raft::Store`] | replicates a state machine of your own | `raft` |
-//! | [`replication`] | replicates logs of your own: follower fetchers, in-sync replicas, high watermarks and epochs | `raft` |
-//! | [`net`] | authenticated calls between processes, over TCP or QUIC | `raft` |
+//! | [`replication::Coordinator`] | joins these parts into a cluster for logs of your own | `raft` and `swim` |
+//! | [`replication`] | replicates logs whose leaders you elect: follower fetchers, in-sync replicas, high watermarks and epochs | `raft` |
+//! | [`net`] | authenticated calls between processes, over TCP or QUIC | `raft`, and `parts-tls` or `parts-quic` |
 //! | [`runtime::swim`] | membership by gossip over UDP; [`swim`] is its state machine | `swim` |
 //! | [`isr`] | in-sync replicas and the high watermark of a partition | |
 //! | [`placement`] | places replicas on nodes and racks | |
