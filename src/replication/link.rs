@@ -89,17 +89,14 @@ impl<N: Network> LeaderLink<N> {
 
     /// Keeps a session open for as long as fetches wait.
     pub async fn run(self: Rc<Self>) {
-        let began = tokio::time::Instant::now();
         let mut pause = Duration::ZERO;
         loop {
             self.pending.borrow_mut().retain(|_, pending| !pending.reply.is_closed());
             if self.pending.borrow().is_empty() && !self.is_single.get() {
                 self.has_unsent.notified().await;
             }
-            // A number from the clock differs from those of this node's earlier processes, whose calls may still arrive.
-            let session = began.elapsed().as_nanos() as u64;
-            let error = match self.call::<SessionResponse>(SESSION, &SessionRequest::Open(session)).await {
-                Ok(_) => {
+            let error = match self.call(SESSION, &SessionRequest::Open).await {
+                Ok(session) => {
                     self.is_single.set(false);
                     pause = Duration::ZERO;
                     let Err(error) = self.poll(session).await;

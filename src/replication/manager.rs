@@ -151,9 +151,10 @@ impl<L: Log, N: Network> Manager<L, N> {
         }
         let mut followers = self.0.followers.borrow_mut();
         match open(SESSION, &call.body) {
-            Ok(SessionRequest::Open(number)) => {
+            Ok(SessionRequest::Open) => {
+                let number = followers.get(&call.from).map_or(0, |last| last.number + 1);
                 followers.insert(call.from, FollowerSession::new(number));
-                call.answer(seal::<SessionResponse>(SESSION, &Some(Vec::new())).into());
+                call.answer(seal(SESSION, &number).into());
             }
             Ok(SessionRequest::Poll(number, fetches)) => {
                 let Some(session) = followers.get_mut(&call.from).filter(|session| session.number == number)

@@ -45,13 +45,14 @@ pub(crate) enum EntriesResponse {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SessionRequest {
-    /// Replaces the caller's session with an empty one of this number.
-    Open(u64),
+    /// Replaces the caller's session with an empty one, and is answered with its number. The leader chooses that, so
+    /// that a late call of the follower's earlier process is never taken for one of the present session.
+    Open,
     /// Adds fetches to a session, each with a ticket that grows, and asks for the answers that are ready.
     Poll(u64, Vec<(u64, EntriesRequest)>),
 }
 
-/// It is `None` if the leader has no such session.
+/// The response to a poll. It is `None` if the leader has no such session.
 pub(crate) type SessionResponse = Option<Vec<FetchAnswer>>;
 
 #[derive(Serialize, Deserialize)]

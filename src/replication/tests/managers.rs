@@ -2,9 +2,11 @@
 
 use futures_util::future::join_all;
 use highwater_base::handle::{ErrorKind, Outcome};
+use highwater_net::body::seal;
 
 use super::*;
-use crate::Fault;
+use crate::wire::{SESSION, SessionRequest};
+use crate::{Fault, KIND};
 
 #[test]
 fn leader_whose_log_fails_or_hangs_resigns() {
@@ -133,5 +135,17 @@ fn catch_up_reads_each_entry_once_and_an_idle_partition_reads_none() {
         until(|| logs[1].end() == 3).await;
         sleep(LAG_MAX * 5).await;
         assert_eq!(logs.map(|log| log.0.borrow().entries_read), [3, 0]);
+    });
+}
+
+#[test]
+fn late_call_of_a_followers_earlier_process_strands_no_fetch() {
+    run(async {
+        let rig = Rig::start(&empty_logs(), &first());
+        let leader = rig.manager(0);
+        leader.append(0, vec!["a".into()]).await.unwrap();
+        sleep(LAG_MAX).await;
+        leader.serve(Incoming::new(NODES[1], KIND, seal(SESSION, &SessionRequest::Open).into()).0);
+        assert_eq!(leader.append(0, vec!["b".into()]).await, Ok(1));
     });
 }

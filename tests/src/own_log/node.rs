@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater::net::body::schema_of;
 use highwater::net::{CallError, Class, Incoming, Network};
-use highwater::raft::StateMachine as _;
 use highwater::replication::Manager;
 use highwater::replication::internals::{Agent, AgentSettings, Proposal};
 use highwater_shards::ids::NodeId;
@@ -132,11 +131,11 @@ impl OwnLogProcess {
 
     /// Hands the committed metadata to the agent or the manager, with a delay.
     async fn hear(self: Rc<Self>, world: Rc<OwnLogWorld>) {
-        let mut metadata = world.metadata.subscribe();
         loop {
             world.consensus(self.node).await;
+            let changed = world.has_committed.notified();
             let (changes, assignments) = {
-                let metadata = metadata.borrow_and_update();
+                let metadata = world.metadata.borrow();
                 let seen = self.agent.as_ref().map_or(0, |agent| agent.view().revision);
                 (metadata.state.changes_since(seen), metadata.assignments.clone())
             };
@@ -147,7 +146,7 @@ impl OwnLogProcess {
                     self.manager.open(partition, log, assignment).expect("it was not open");
                 }
             }
-            let _ = metadata.changed().await;
+            changed.await;
         }
     }
 
@@ -233,8 +232,7 @@ async fn commit(
             return;
         }
         for (command, reply) in batch.drain(..) {
-            world.note(&format!("node {node} commits {command:?}"));
-            world.metadata.send_modify(|metadata| drop(reply.send(Ok(metadata.state.apply(command)))));
+            let _ = reply.send(Ok(world.commit(command)));
         }
     }
 }

@@ -12,7 +12,7 @@ use highwater::raft::host::Folder as _;
 use highwater::replication::internals::{ClusterState, Command};
 use highwater::replication::{Assignment, Fault};
 use highwater_shards::ids::NodeId;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -56,7 +56,9 @@ pub struct OwnLogWorld {
     pub knows_no_sessions: Option<NodeId>,
     pub net: Rc<RefCell<RaftSimNet>>,
     pub has_sent: Rc<Notify>,
-    pub metadata: watch::Sender<OwnLogMetadata>,
+    pub metadata: RefCell<OwnLogMetadata>,
+    /// A `watch` channel would wake its receivers in an order that the seed does not decide.
+    pub has_committed: Notify,
     pub drives: Vec<Rc<LogDrive>>,
     pub counts: Rc<RefCell<Counts>>,
     pub has_clients: Cell<bool>,
@@ -119,7 +121,8 @@ impl OwnLogWorld {
             knows_no_sessions: (!has_coordinators && rng.chance(300)).then_some(NodeId(0)),
             net: Rc::new(RefCell::new(RaftSimNet::new(seed, print))),
             has_sent: Rc::default(),
-            metadata: watch::Sender::new(OwnLogMetadata { assignments, ..OwnLogMetadata::default() }),
+            has_committed: Notify::new(),
+            metadata: RefCell::new(OwnLogMetadata { assignments, ..OwnLogMetadata::default() }),
             drives: (0..nodes).map(drive).map(Rc::new).collect(),
             counts,
             has_clients: Cell::new(true),
@@ -213,10 +216,17 @@ impl OwnLogWorld {
         }
     }
 
+    pub fn commit(&self, command: Command) -> u64 {
+        self.note(&format!("{command:?} is committed"));
+        self.has_committed.notify_waiters();
+        self.metadata.borrow_mut().state.apply(command)
+    }
+
     pub fn assign(&self, partition: u64, next: impl FnOnce(&Assignment) -> Option<Assignment>) {
         let Some(next) = next(&self.metadata.borrow().assignments[&partition]) else { return };
         self.note(&format!("partition {partition} has {next:?}"));
-        self.metadata.send_modify(|metadata| drop(metadata.assignments.insert(partition, next)));
+        self.metadata.borrow_mut().assignments.insert(partition, next);
+        self.has_committed.notify_waiters();
     }
 
     fn holders(&self, partition: u64) -> Option<Holders> {
@@ -280,10 +290,7 @@ impl OwnLogWorld {
         }
         let known = self.metadata.borrow().state.nodes.get(&node).copied();
         if let Some(known) = known.filter(|known| !known.is_fenced) {
-            self.note(&format!("node {node} is fenced"));
-            self.metadata.send_modify(|metadata| {
-                metadata.state.apply(Command::Fence { node, run: known.run });
-            });
+            self.commit(Command::Fence { node, run: known.run });
         }
     }
 
