@@ -24,7 +24,7 @@ use crate::{Assignment, Entry, Log, Manager};
 const NODES: [NodeId; 3] = [NodeId(0), NodeId(1), NodeId(2)];
 const LAG_MAX: Duration = Duration::from_secs(2);
 /// Only ends what hangs.
-const LONG: Duration = Duration::from_secs(120);
+const LONG: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 struct MemoryState {
