@@ -121,13 +121,20 @@ impl<N: Network> LeaderLink<N> {
     async fn poll(&self, session: u64) -> Result<Infallible, CallError> {
         self.unsent.replace(self.pending.borrow().keys().copied().collect());
         let mut calls = FuturesUnordered::new();
+        let mut polls = 0;
         loop {
             let wants_call = match self.unsent.borrow().is_empty() {
                 true => calls.is_empty() && !self.pending.borrow().is_empty(),
                 false => calls.len() < 2,
             };
             if wants_call {
-                calls.push(self.exchange(SessionRequest::Poll(session, self.take_unsent())));
+                let earlier = calls.is_empty().then_some(polls);
+                calls.push(self.exchange(SessionRequest::Poll {
+                    number: session,
+                    earlier,
+                    fetches: self.take_unsent(),
+                }));
+                polls += 1;
             }
             tokio::select! {
                 biased;
@@ -153,7 +160,9 @@ impl<N: Network> LeaderLink<N> {
     async fn exchange(&self, request: SessionRequest) -> Result<(), CallError> {
         let answers = self.call::<SessionResponse>(SESSION, &request).await?;
         let answers = answers.ok_or_else(|| CallError::Unreachable("it has lost the session".into()))?;
-        if answers.is_empty() && matches!(&request, SessionRequest::Poll(_, fetches) if fetches.is_empty()) {
+        if answers.is_empty()
+            && matches!(&request, SessionRequest::Poll { fetches, .. } if fetches.is_empty())
+        {
             self.pending.borrow_mut().retain(|_, pending| !pending.reply.is_closed());
         }
         for answer in answers {

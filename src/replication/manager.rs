@@ -156,8 +156,9 @@ impl<L: Log, N: Network> Manager<L, N> {
                 followers.insert(call.from, FollowerSession::new(number));
                 call.answer(seal(SESSION, &number).into());
             }
-            Ok(SessionRequest::Poll(number, fetches)) => {
-                let Some(session) = followers.get_mut(&call.from).filter(|session| session.number == number)
+            Ok(SessionRequest::Poll { number, earlier, fetches }) => {
+                let Some(session) =
+                    followers.get_mut(&call.from).filter(|session| session.is_continued_by(number, earlier))
                 else {
                     return call.answer(seal::<SessionResponse>(SESSION, &None).into());
                 };

@@ -63,6 +63,10 @@ impl FollowerSession {
         Self { number, fetches: BTreeMap::new(), outbox: Rc::new(outbox) }
     }
 
+    pub fn is_continued_by(&self, number: u64, earlier_polls: Option<u64>) -> bool {
+        number == self.number && earlier_polls.is_none_or(|polls| polls == self.outbox.calls.get())
+    }
+
     /// Replaces a partition's fetch, unless a later one has overtaken this one.
     pub fn add<L: Log>(
         &mut self,

@@ -49,7 +49,13 @@ pub(crate) enum SessionRequest {
     /// that a late call of the follower's earlier process is never taken for one of the present session.
     Open,
     /// Adds fetches to a session, each with a ticket that grows, and asks for the answers that are ready.
-    Poll(u64, Vec<(u64, EntriesRequest)>),
+    Poll {
+        number: u64,
+        /// How many polls came before, if all of those have returned. After a restart of both nodes a stray poll may
+        /// have the same number and take answers, and then the leader has counted otherwise.
+        earlier: Option<u64>,
+        fetches: Vec<(u64, EntriesRequest)>,
+    },
 }
 
 /// The response to a poll. It is `None` if the leader has no such session.

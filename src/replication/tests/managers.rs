@@ -149,3 +149,15 @@ fn late_call_of_a_followers_earlier_process_strands_no_fetch() {
         assert_eq!(leader.append(0, vec!["b".into()]).await, Ok(1));
     });
 }
+
+#[test]
+fn stray_poll_that_takes_an_answer_strands_no_fetch() {
+    run(async {
+        let rig = Rig::start(&empty_logs(), &first());
+        let leader = rig.manager(0);
+        sleep(LAG_MAX / 10).await;
+        let stray = SessionRequest::Poll { number: 0, earlier: None, fetches: Vec::new() };
+        leader.serve(Incoming::new(NODES[1], KIND, seal(SESSION, &stray).into()).0);
+        assert_eq!(leader.append(0, vec!["a".into()]).await, Ok(0));
+    });
+}
