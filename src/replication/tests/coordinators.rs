@@ -37,6 +37,7 @@ impl Cluster {
         config.store_port = self.addresses[2 * node + 1].port();
         config.uses_quic = cfg!(feature = "quic");
         config.timeout = LONG;
+        config.lag_max = LONG;
         config
     }
 
@@ -66,15 +67,17 @@ impl Drop for Cluster {
     }
 }
 
-/// Appends as a client does, which goes where the errors send it.
+/// Appends at the leader. It backs off, so that thousands of retries leave the nodes some of their thread.
 async fn append(nodes: &[Coordinator<Memory>], partition: u64) -> u64 {
-    let mut at = 0;
+    let mut pause = Duration::from_millis(100);
     loop {
-        match nodes[at].append(partition, vec!["a".into()]).await {
-            Ok(offset) => return offset,
-            Err(error) => at = error.leader().map_or(at + 1, |leader| leader.0 as usize) % nodes.len(),
+        if let Some(leader) = nodes[0].status(partition).and_then(|status| status.leader)
+            && let Ok(offset) = nodes[leader.0 as usize].append(partition, vec!["a".into()]).await
+        {
+            return offset;
         }
-        sleep(Duration::from_millis(10)).await;
+        sleep(pause).await;
+        pause *= 2;
     }
 }
 
