@@ -24,7 +24,7 @@
 //! | `founder`, which may be missing | 1 | de23769 |
 //! | snapshots of an embedding application's state (`residents/*`) | 1 | 17d335f |
 //! | directory of an application's own Raft state machine (`raft::Store`) | 1 | 17d335f |
-//! | the file `coordinator` there, and the state and commands of a `replication::Coordinator` | 1 | 77426e6 |
+//! | the file `coordinator` there, and the state and commands of a `replication::Coordinator` | 1 | 7e2bf89 |
 //! | entries and snapshots of services, as records of their topics | 1 | 6df5d52 |
 //! | such entries from `TypedCalls` on, from feature level 12 on | 1 | bfb4333 |
 //! | such snapshots after one of these entries, or after an emit that is not plain | 2 | bfb4333 |
