@@ -6,6 +6,7 @@
 use super::*;
 use highwater_metadata::command::{ElectLeaders, ElectionKind, NewReplicas, ReassignTopic};
 use highwater_metadata::request::Reassignment;
+use highwater_shards::ids::PartitionId;
 
 /// Maximum encoded size of a topic in a command, in bytes, excluding its partitions.
 const TOPIC_BYTES: usize = 22;
@@ -19,7 +20,11 @@ pub(super) fn reassign(plan: &mut RequestPlan, partitions: &[Reassignment], cont
     for (slot, Reassignment { partition, replicas }) in partitions.iter().enumerate() {
         let topic =
             once.check(partition, "a partition").and_then(|()| known(&partition.topic, context.image));
-        match topic {
+        let keeps_copies = |topic| {
+            let id = PartitionId { topic, index: partition.index };
+            context.image.check_copies_stay(id, replicas.as_deref()).map(|()| topic)
+        };
+        match topic.and_then(keeps_copies) {
             Ok(topic) => {
                 let new = NewReplicas { index: partition.index, replicas: replicas.clone() };
                 let new = ReassignTopic { topic, partitions: vec![new] };

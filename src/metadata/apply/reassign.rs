@@ -66,6 +66,35 @@ impl Image {
         Ok(())
     }
 
+    /// Whether keeping only the replicas in `kept` takes a copy of the committed records away, and leaves fewer than
+    /// `min.insync.replicas` (rule R43a).
+    pub(super) fn drops_needed_copy(&self, id: PartitionId, kept: &[NodeId]) -> bool {
+        let Ok((state, rules)) = self.known_partition(id) else { return false };
+        let copies = state.isr.iter().chain(&state.elr).filter(|node| kept.contains(node)).count();
+        self.quorum(id).is_none()
+            && copies < state.isr.len() + state.elr.len()
+            && copies < rules.isr_min.min(kept.len())
+    }
+
+    /// Refuses to cancel or change a reassignment if that drops a new replica whose copy is needed. `None` cancels.
+    #[doc(hidden)]
+    pub fn check_copies_stay(&self, id: PartitionId, target: Option<&[NodeId]>) -> Result<(), Refusal> {
+        let Some(state) = self.partition(id) else { return Ok(()) };
+        let stays = |node: &NodeId| {
+            !state.adding.contains(node)
+                || target.is_some_and(|target| target.contains(node))
+                || (self.has_successions() && state.leader == Some(*node))
+        };
+        if !self.drops_needed_copy(id, &Vec::from_iter(state.replicas.iter().copied().filter(stays))) {
+            return Ok(());
+        }
+        let words = format!(
+            "that would drop a new replica of partition {id}, and leave its acknowledged records on fewer than \
+             `min.insync.replicas` nodes: wait until another replica is in the ISR, or move it to nodes that include those in sync"
+        );
+        Err(Refusal::new(Why::InvalidAssignment, words))
+    }
+
     fn check_served<'a>(
         &self,
         id: PartitionId,

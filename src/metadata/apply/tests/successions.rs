@@ -81,6 +81,29 @@ fn a_replica_is_dropped_only_on_the_leaders_word_that_the_others_have_flushed() 
 }
 
 #[test]
+fn a_move_drops_no_copy_while_fewer_than_the_minimum_would_stay() {
+    let mut world = holding(&[1, 2, 3], &[("min.insync.replicas", "2")]);
+    world.propose_isr(&[1, 3]).unwrap();
+    world.apply(move_to(Some(&[1, 2])));
+    assert_eq!(world.0.succession(HELD), None);
+    world.propose_isr(&[1, 2, 3]).unwrap();
+    assert_eq!(world.0.succession(HELD), to(1, &[1, 2]));
+}
+
+#[test]
+fn a_move_is_not_cancelled_while_its_new_replica_has_a_needed_copy() {
+    let mut world = holding(&[1, 2], &[("min.insync.replicas", "2")]);
+    world.apply(move_to(Some(&[1, 3, 4])));
+    assert!(world.0.check_copies_stay(HELD, None).is_ok());
+    world.propose_isr(&[1, 4]).unwrap();
+    assert_eq!(world.0.check_copies_stay(HELD, None).unwrap_err().why, Why::InvalidAssignment);
+    assert!(world.0.check_copies_stay(HELD, Some(&ids(&[1, 3]))).is_err());
+    assert!(world.0.check_copies_stay(HELD, Some(&ids(&[1, 4]))).is_ok());
+    world.propose_isr(&[1, 2, 4]).unwrap();
+    assert!(world.0.check_copies_stay(HELD, None).is_ok());
+}
+
+#[test]
 fn a_dead_leader_is_replaced_at_once_and_its_replica_stays_until_the_successor_has_flushed() {
     let mut world = holding(&[1], &[]);
     world.apply(move_to(Some(&[4])));
