@@ -70,6 +70,8 @@ pub struct ShardPlacements {
     pub(crate) disputed: BTreeMap<PartitionId, DisputedLog>,
     /// The partitions that have other replicas, according to the node's metadata.
     pub(crate) replicated: BTreeSet<PartitionId>,
+    /// The arrivals that begin in the journal. Their checkpoint has left them out because they were empty, not lost them.
+    pub(crate) in_journal: BTreeSet<PartitionId>,
 }
 
 /// A log on whose owner the node's files disagree. No checkpoint and no note is believed of it.

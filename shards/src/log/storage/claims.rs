@@ -150,8 +150,8 @@ pub fn check_homes(
         }
     }
     doubted.into_iter().for_each(|partition| claims.decide(partition, replicas(partition)));
-    let ShardPlacements { placed, arrivals, disputed, replicated } = claims.homes;
-    ShardPlacements { disputed, replicated, ..ShardPlacements::new(placed, arrivals) }
+    let ShardPlacements { placed, arrivals, disputed, replicated, in_journal } = claims.homes;
+    ShardPlacements { disputed, replicated, in_journal, ..ShardPlacements::new(placed, arrivals) }
 }
 
 impl<F: NodeFiles> LogClaims<'_, F> {
@@ -219,10 +219,15 @@ impl<F: NodeFiles> LogClaims<'_, F> {
         for (shard, mut unclaimed) in (0..).map(ShardId).zip(unclaimed) {
             // A log that is younger than the checkpoint shows up in the journal, and most do so early.
             let mut replay = self.replay(shard);
-            while let Some((partition, lsn, _)) =
+            while let Some((partition, lsn, entry)) =
                 replay.next(self.files, if unclaimed.is_empty() { probe_bytes } else { u64::MAX })
             {
-                unclaimed.remove(&partition);
+                if unclaimed.remove(&partition)
+                    && matches!(entry, JournalEvent::Replayed { base: Offset::ZERO, .. })
+                    && self.arrival(partition).is_some_and(|arrival| lsn > arrival.since.lsn)
+                {
+                    self.homes.in_journal.insert(partition);
+                }
                 let is_news = self.all.get(&(partition, shard)).is_none_or(|claim| lsn > claim.lsn);
                 if is_news && self.homes.of(partition).is_some() && !self.expects(partition, shard) {
                     doubted.insert(partition);
@@ -274,8 +279,10 @@ impl<F: NodeFiles> LogClaims<'_, F> {
         let best = held().max_by_key(|&(shard, claim)| (claim.epoch, claim.end, Some(shard) == home));
         let (shard, end) = match best {
             Some((shard, claim)) if self.has_rival(partition) => {
-                // The placement alone is outdated, as it is after the number of shards has changed.
-                if held().count() == 1 && !has_note && !claim.has_gap && !has_any(LogClaimKind::Departed) {
+                // The placement alone is outdated, as it is after the number of shards has changed. That of a dropped
+                // replica goes before its log does.
+                let may_have_moved = replicas > 0 && has_any(LogClaimKind::Departed);
+                if held().count() == 1 && !has_note && !claim.has_gap && !may_have_moved {
                     self.homes.placed.insert(partition, shard);
                     return;
                 }

@@ -370,6 +370,11 @@ impl Storage {
             (StorageOp::Read(slot), DiskEvent::Read { result, .. }) => {
                 self.mover.on_read(core, agenda, damages, slot, result)
             }
+            // The next listing of the folder finds the hole.
+            (
+                StorageOp::FileChanges(slot, file),
+                DiskEvent::Synced { result: Err(DiskError::Missing), .. },
+            ) if core.is_repair_enabled => self.mover.on_file_changed(core, agenda, slot, file, Ok(())),
             (StorageOp::FileChanges(_, file), DiskEvent::Synced { result: Err(error), .. }) => {
                 core.fail(FatalReason::SegmentFailed { file, error });
             }

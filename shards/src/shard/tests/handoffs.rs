@@ -312,3 +312,31 @@ fn a_crash_during_a_handoff_starts_no_dispute() {
     let homes = check_homes(homes_with(note), 2, &mut files, |_| 1);
     assert_eq!((homes.of(partition(0)), homes.disputed.len()), (Some(ShardId(1)), 0));
 }
+
+/// The database forgets the placement of a dropped replica before the shard's journal has the drop.
+#[test]
+fn a_crash_while_a_replica_that_has_moved_is_dropped_starts_no_dispute() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    hand_off(&mut home, &mut other);
+    let homes = check_homes(ShardPlacements::default(), 2, &mut [home.files, other.files], |_| 0);
+    assert_eq!((homes.of(partition(0)), homes.disputed.len()), (Some(ShardId(1)), 0));
+}
+
+/// A checkpoint leaves out a log that was truncated to nothing, and the note of its arrival has no state by then.
+#[test]
+fn an_arrival_whose_records_are_all_in_the_journal_is_not_taken_for_lost() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    let note = hand_off(&mut home, &mut other);
+    write(&mut other, 0);
+    let mut files = [home.files, other.files];
+    let homes = check_homes(homes_with(HandoffNote::new(note.shard, note.since)), 2, &mut files, |_| 3);
+    marks::take().for_each(drop);
+    let [_, own] = files;
+    let mut rig = start(1, own, homes);
+    assert!(!marks::take().any(|branch| branch == RareBranch::ArrivalRebuilt));
+    rig.assign(0, Some(NODE), 1, PartitionConfig::default());
+    write(&mut rig, 1);
+}

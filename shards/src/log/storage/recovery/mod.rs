@@ -217,6 +217,7 @@ impl StorageRecovery {
                 sealed.map(|(mut one, lacks)| (one.logs.pop(), lacks)).unwrap_or_default();
             match state {
                 Some(state) => self.restore_lacking(applier, state, lacks.remove(&partition), Vec::new()),
+                None if placements.in_journal.contains(&partition) => {}
                 None => missing.push_back(partition),
             }
             if let Some(log) =
