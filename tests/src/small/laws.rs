@@ -32,6 +32,8 @@ pub struct Laws {
     has_flipped_bits: bool,
     /// Whether a bit has flipped in a record that was not committed, so that no other replica need have it.
     has_flipped_only_copy: bool,
+    /// Whether an older segment may have taken the place of such a record.
+    has_replaced_only_copy: bool,
     /// Whether the faults exceed what the settings survive, so that nothing is promised.
     pub is_beyond_budget: bool,
     /// The end of the records that were committed when all disks last kept up.
@@ -97,8 +99,15 @@ impl Laws {
             || (is_weak && (has_one_copy || self.holders.iter().all(|&node| Some(node) == self.victim)))
     }
 
+    /// Whether a leader may rightly wait for an operator at a hole, since it cannot tell that nothing there was committed.
+    pub fn may_keep_hole(&self) -> bool {
+        self.has_replaced_only_copy && self.settings.has_min_of_one
+    }
+
     pub fn on_damage(&mut self, node: usize, damage: Damage) {
         self.victim = Some(node);
+        let end = self.causes.last_seen(node_id(node)).map(|(offsets, ..)| offsets.log_end);
+        self.has_replaced_only_copy |= damage == Damage::OlderSegments && end > Some(self.promised_end());
         // An older disk stays one, whatever else happens to it.
         self.damage = self.damage.filter(|&before| before == Damage::OlderDisk).or(Some(damage));
         self.is_beyond_budget |= self.depends_on_victim();
@@ -202,6 +211,7 @@ impl Laws {
             .hash(hasher);
         (
             self.has_flipped_only_copy,
+            self.has_replaced_only_copy,
             self.flushed,
             self.asked_start,
             self.answered_start,

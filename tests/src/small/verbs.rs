@@ -286,6 +286,7 @@ impl SmallCluster {
             }
             step *= 2;
         }
+        self.laws.is_beyond_budget |= self.laws.may_keep_hole();
         if self.prints {
             self.print("in the end");
         }
