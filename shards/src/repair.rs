@@ -34,6 +34,8 @@ pub enum ShardCommand {
     Vetoes(Vec<(PartitionId, Veto)>),
     /// Precedes the assignments of partitions that this node leads and has to drain.
     Successions(Vec<(PartitionId, Succession)>),
+    /// Precedes the assignments of partitions to which this node is being added, while it is in neither the ISR nor the ELR.
+    Added(Vec<PartitionId>),
     /// Sets the time to add to a wait for one answer of the farthest node.
     Slack(Duration),
     /// Checks all segments now, and replaces the checkpoint.

@@ -83,6 +83,8 @@ pub struct Partition {
     pub(crate) producer_expiry: Duration,
     ledger: Option<Box<Ledger>>,
     is_fully_replicated: bool,
+    /// Whether a reassignment adds this replica, and nothing relies on its log yet. That log may be from an earlier stay.
+    pub(crate) is_added: bool,
     pub(crate) has_other_replicas: bool,
     joined: Option<JoinedEpoch>,
     /// Whether the partition has other replicas, and all of them say how complete their logs are.
@@ -194,6 +196,7 @@ impl Partition {
             producer_expiry: producers::EXPIRY,
             ledger: None,
             is_fully_replicated: false,
+            is_added: false,
             has_other_replicas: false,
             joined: None,
             compares: false,

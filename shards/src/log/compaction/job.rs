@@ -410,6 +410,9 @@ impl Cleaning {
             if let Err(bad) = SegmentHeader::parse_of(&name, &source.window) {
                 return PassStep::Damaged(bad.into());
             }
+            if !self.history.0.is_empty() && segment.succeeds(name, &source.window) {
+                return PassStep::Damaged(SegmentDefect::Foreign);
+            }
             source.position = FIRST_FRAME;
         }
         let skip = usize::try_from(source.position - source.window_at).expect("within the window");

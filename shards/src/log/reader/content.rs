@@ -66,6 +66,10 @@ impl WindowContent {
         Self { bytes, len, checked: len, batches, is_copy: false }
     }
 
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     pub(super) fn len(&self) -> usize {
         self.len
     }

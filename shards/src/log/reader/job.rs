@@ -61,6 +61,10 @@ pub(super) struct ReadJob {
     pub is_active: bool,
     /// Whether the job may wait for the disk while it holds batches.
     pub may_gather: bool,
+    /// Whether an earlier file of a segment's name is damage (rule R62b). Its frames do not show that, only its header.
+    pub checks_headers: bool,
+    /// Whether the current segment's header is still to be checked.
+    owes_header: bool,
     /// Index of the current segment in `segments`.
     at: usize,
     /// Position of the next frame in the current segment. `None` if it must be located first.
@@ -151,6 +155,8 @@ impl ReadJob {
             has_all_segments: wanted.next().is_none(),
             is_active: false,
             may_gather: false,
+            checks_headers: false,
+            owes_header: false,
             at: 0,
             position: None,
             need: FRAME_PREFIX_BYTES,
@@ -243,6 +249,9 @@ impl ReadJob {
                 self.next_segment(&segment);
                 continue;
             }
+            if let Some(step) = self.check_header(shared, &segment) {
+                return step;
+            }
             let left = segment.bytes - position;
             let need = self.need.min(usize::try_from(left).unwrap_or(usize::MAX));
             let may_wait = self.batches.is_empty() || (name.is_adopted() && self.gathers(shared));
@@ -285,6 +294,25 @@ impl ReadJob {
         }
     }
 
+    /// Returns the job's next step, unless the segment's header has passed its check.
+    fn check_header(&mut self, shared: &mut ReaderShared, segment: &SegmentMeta) -> Option<ReadJobStep> {
+        if !self.owes_header {
+            return None;
+        }
+        let place = (self.name(segment), 0);
+        let is_short = self.held.as_ref().is_some_and(|held| held.place == place && held.is_short);
+        let is_earlier = match self.window(shared, place, FIRST_FRAME as usize) {
+            Ok(held) => segment.succeeds(place.0, held.content.bytes()),
+            // The scan reports that.
+            Err(_) if is_short => false,
+            Err(_) if self.has_batches() => return Some(self.done(shared)),
+            Err(WindowLookup::Loading(place)) => return Some(ReadJobStep::Loading(place)),
+            Err(_) => return Some(ReadJobStep::Window(place, FIRST_FRAME as u32)),
+        };
+        self.owes_header = false;
+        is_earlier.then(|| self.damaged(shared, segment, FIRST_FRAME, BadFrame::EarlierFile))
+    }
+
     /// Whether the job waits for another window of an adopted segment, although it has batches.
     ///
     /// A window like the last one must fit whole into the answer, and into the memory of one full disk read.
@@ -314,8 +342,10 @@ impl ReadJob {
         self.end_before = None;
         self.hint = None;
         self.need = FRAME_PREFIX_BYTES;
+        self.owes_header = self.checks_headers && !segment.is_adopted();
         if matches!(self.goal, ReadGoal::Read { .. }) && self.from > segment.base {
             if let Some(NextBatch { position, batch_bytes }) = shared.cursors.find(self.from, name) {
+                self.owes_header = false;
                 // A fetch of many partitions asks most of them with the little room that is left.
                 self.unfit_bytes = if self.fits(batch_bytes) { 0 } else { batch_bytes };
                 shared.stats.cursor_hits += 1;

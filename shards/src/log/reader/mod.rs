@@ -357,10 +357,10 @@ impl Reader {
 
     /// Begins a read. [`Self::poll_done`] returns its result, which may already be available after this call.
     pub fn read(&mut self, read: SegmentRead<'_>) {
-        self.read_for(DiskPurpose::Consumer, read);
+        self.read_for(DiskPurpose::Consumer, false, read);
     }
 
-    pub(super) fn read_for(&mut self, purpose: DiskPurpose, read: SegmentRead<'_>) {
+    pub(super) fn read_for(&mut self, purpose: DiskPurpose, checks_headers: bool, read: SegmentRead<'_>) {
         let goal = ReadGoal::Read {
             bytes_max: read.bytes_max,
             first_whole: read.first_whole,
@@ -368,7 +368,9 @@ impl Reader {
             purpose,
         };
         let who = (read.ticket, read.slot, read.partition);
-        self.begin(ReadJob::new(who, goal, read.from, read.below, read.segments));
+        let mut job = ReadJob::new(who, goal, read.from, read.below, read.segments);
+        job.checks_headers = checks_headers;
+        self.begin(job);
     }
 
     /// Begins a search. [`Self::poll_done`] returns its result, which may already be available after this call.

@@ -115,11 +115,7 @@ impl SegmentWalk {
     /// Whether the file is an earlier one of the same name, from before a replica copied its log anew. Its epochs may be
     /// right, but it brings back what compaction has removed: deleted keys, and records whose abort is forgotten.
     fn is_outdated(&self, history: &StoredEpochs) -> bool {
-        self.is_log_compacted
-            && !history.0.is_empty()
-            // An adopted segment's header is made up when its layout is rebuilt.
-            && !self.name.is_adopted()
-            && SegmentHeader { name: self.name, begun_ms: self.segment.begun_ms }.succeeds(&self.window)
+        self.is_log_compacted && !history.0.is_empty() && self.segment.succeeds(self.name, &self.window)
     }
 
     /// Reports the offsets before `offset` that no batch held, unless compaction has removed them.

@@ -33,6 +33,12 @@ impl SegmentMeta {
         self.generation >= super::disk::ADOPTED
     }
 
+    /// Whether `bytes` begin an earlier file that had this segment's `name` (rule R62b).
+    pub(in crate::log) fn succeeds(&self, name: super::disk::SegmentName, bytes: &[u8]) -> bool {
+        // An adopted segment's header is made up when its layout is rebuilt.
+        !self.is_adopted() && format::SegmentHeader { name, begun_ms: self.begun_ms }.succeeds(bytes)
+    }
+
     /// Returns how many times the segment's records were compacted. Only compaction leaves gaps between offsets.
     pub fn compactions(&self) -> u32 {
         if self.is_adopted() { 0 } else { self.generation }

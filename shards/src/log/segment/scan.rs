@@ -105,6 +105,9 @@ pub enum BadFrame {
     /// The batch fails its own CRC, which covers the records.
     #[error("the records are damaged: the batch's CRC is wrong")]
     Records,
+    /// The frame is in an earlier file of the segment's name.
+    #[error("the file is an older copy, from before this log was copied anew")]
+    EarlierFile,
     /// The batch begins before the expected offset, or leaves an offset gap in a segment that was never compacted.
     #[error("a batch at offset {found} where {expected} should be")]
     Offset {

@@ -383,6 +383,10 @@ impl Storage {
         std::mem::take(&mut self.damages.lost_logs)
     }
 
+    pub(crate) fn set_compared(&mut self, slot: Slot, is_compared: bool) {
+        self.core.logs.get_mut(slot).into_iter().for_each(|log| log.is_compared = is_compared);
+    }
+
     /// Sets [`Damage::is_tail_suspect`], without a bound on what is lost.
     pub(crate) fn mark_tail_suspect(&mut self, slot: Slot, is_suspect: bool) {
         self.damages.mark_tail_suspect(&mut self.core, &mut self.agenda, slot, is_suspect)

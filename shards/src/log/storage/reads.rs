@@ -144,7 +144,7 @@ impl LogReads {
         // A hole may begin within a batch.
         let known = if below == wanted.below { bound } else { ReadBound::Anywhere };
         let must_pass = must_pass(core, log, wanted.from, read.below, known).filter(|_| wanted.first_whole);
-        core.reader.read_for(purpose, read);
+        core.reader.read_for(purpose, log.is_compared && log.config.compact, read);
         let what = LogReadKind::Read((wanted, purpose, bound), below.min(tail_base));
         self.pending.insert(ticket, PendingLogRead { slot, what, tries, must_pass });
         ReadLookup::Later

@@ -38,6 +38,10 @@ impl ReplicaCore {
         self.storage.damage(slot).map_or(&[], |damage| &damage.holes)
     }
 
+    pub fn is_in_hole(&self, slot: Slot, offset: Offset) -> bool {
+        self.holes(slot).iter().any(|hole| hole.contains(&offset))
+    }
+
     /// Whether a hole may have held tombstones that this log has not applied, and that no other log can supply (rule R40).
     /// Others may have removed them below `removed`, besides what the replica knows of.
     pub fn has_lost_tombstones(&self, slot: Slot, removed: Offset) -> bool {

@@ -5,7 +5,7 @@
 //! The comparison needs no round trip of its own. The other replicas subscribe to their new leader as always, and
 //! describe their logs with that. The candidate keeps the subscriptions waiting until it has decided.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::JOURNAL_RETRY;
@@ -41,6 +41,7 @@ pub(super) struct Candidacies {
     elected: Map<PartitionId, ElectionParams>,
     quorums: Map<PartitionId, Quorum>,
     vetoes: Map<PartitionId, Veto>,
+    added: BTreeSet<PartitionId>,
     /// The assignments that name this node as leader, of candidates and of leaders that compare.
     leads: Map<Slot, Assignment>,
     /// The candidates. Each has its assignment in `leads`.
@@ -115,16 +116,22 @@ impl Candidacies {
         self.vetoes = all.into_iter().collect();
     }
 
-    /// Gives a replica the quorum and the veto that go with its new assignment.
+    pub fn announce_added(&mut self, all: Vec<PartitionId>) {
+        self.added = all.into_iter().collect();
+    }
+
+    /// Gives a replica what was announced for its new assignment.
     pub fn apply_announced(&mut self, id: PartitionId, partition: &mut Partition) {
         partition.quorum = self.quorums.remove(&id);
         partition.veto = self.vetoes.remove(&id);
+        partition.is_added = self.added.remove(&id);
     }
 
     pub fn forget_announced(&mut self) {
         self.elected.clear();
         self.quorums.clear();
         self.vetoes.clear();
+        self.added.clear();
     }
 
     pub fn slots(&self) -> Vec<Slot> {

@@ -64,10 +64,11 @@ pub(super) fn supply_tail(
     let is_exact = partition.exact_end().is_some_and(|exact_end| from.min(end) <= exact_end);
     // A node that may not lead cannot take over instead, and is unsure until another leads. So it continues a log whose
     // last record it has.
-    let has_last = from.0.checked_sub(1).map(Offset).is_none_or(|last| {
-        partition.epoch_of(last) == last_epoch
-            && !replicas.holes(slot).iter().any(|hole| hole.contains(&last))
-    });
+    let has_last = from
+        .0
+        .checked_sub(1)
+        .map(Offset)
+        .is_none_or(|last| partition.epoch_of(last) == last_epoch && !replicas.is_in_hole(slot, last));
     let must_supply = has_last && !core.peers.may_be_successor(partition.node());
     let nothing = RangeResponse { from, log_start, resumes: end, batches: Bytes::new() };
     let message = match last_epoch.map(|epoch| (epoch, partition.end_of_epoch(epoch))) {

@@ -330,6 +330,35 @@ fn a_follower_that_lacks_the_abort_marker_brings_no_aborted_record_into_a_copied
 }
 
 #[test]
+fn a_leader_says_so_if_it_and_all_followers_have_lost_tombstones() {
+    let mut world = World::of(RecordLocation::Compacted, 0, &[A, B, C], |_| {});
+    world.uncompacted.extend([B, C]);
+    world.publish();
+    TABLE.into_iter().for_each(|text| world.write(text));
+    world.churn();
+    world.churn();
+    world.stop(&[A]);
+    world.start_up(&[A]);
+    world.pass(SECOND);
+    world.lead(A);
+    world.pass(SECOND);
+    world.lead(B);
+    world.reassign(&[B, C]);
+    world.pass(SECOND);
+    world.verify(&[B, C]);
+    world.damage_segment(B, TABLE[1], InjectedDamage::Record);
+    world.damage_segment(C, TABLE[2], InjectedDamage::Record);
+    world.verify(&[B, C]);
+    world.pass(2 * WAIT);
+    assert_eq!(world.repair_stats(world.leader()).unrepairable_replicas, 1);
+    world.accept_loss();
+    world.pass(2 * WAIT);
+    assert_eq!(world.repair_stats(B).lost_offsets, 0);
+    world.reassign(&ALL);
+    world.assert_table(&TABLE);
+}
+
+#[test]
 fn a_leader_that_has_lost_tombstones_drops_the_uncommitted_hole_at_which_its_followers_wait() {
     let mut world = World::new(RecordLocation::Compacted, 0);
     world.uncompacted.insert(B);

@@ -132,6 +132,29 @@ fn a_stale_log_is_recopied_when_its_partition_is_moved_back_after_a_compaction()
     }
 }
 
+/// C has the tombstone, but has not applied it. A copy of its log that another leader completes would keep the key.
+#[test]
+fn a_returning_replica_keeps_no_record_whose_tombstone_the_others_have_removed() {
+    let mut world = World::new(RecordLocation::Compacted, 0);
+    world.uncompacted.insert(C);
+    world.publish();
+    ["a=kept", "d=deleted", "d="].into_iter().for_each(|text| world.write(text));
+    world.churn();
+    world.churn();
+    world.crash(&[C]);
+    world.reassign(&[A, B]);
+    world.pass(3 * SECOND);
+    assert!(!world.consume().unwrap().contains(&"d=".into()));
+    world.added = Some(C);
+    world.reassign(&ALL);
+    world.start_up(&[C]);
+    world.pass(3 * SECOND);
+    assert!(world.state.isr.contains(&C));
+    world.lead(C);
+    assert!(!world.consume().unwrap().contains(&"d=deleted".into()));
+    world.assert_table(&["a=kept"]);
+}
+
 #[test]
 fn a_stale_log_is_also_recopied_from_a_restarted_leader_that_only_copied_the_compacted_log() {
     let mut world = with_a_stale_log(&[A]);

@@ -40,6 +40,7 @@ pub(super) struct World {
     /// The last leader epoch with a veto.
     pub veto: Option<(LeaderEpoch, Veto)>,
     /// What the leader is to drain for, from the next assignment on.
+    pub added: Option<NodeId>,
     pub succession: Option<Succession>,
     /// Whether two replicas commit a record, from the next assignment on.
     pub by_quorum: bool,
@@ -127,6 +128,7 @@ impl World {
             state,
             elr,
             veto: None,
+            added: None,
             succession: None,
             by_quorum,
             deaf,
@@ -197,6 +199,9 @@ impl World {
             }
             if let Some((_, veto)) = self.veto.filter(|(epoch, _)| *epoch == state.leader_epoch) {
                 self.direct(node, ShardCommand::Vetoes(vec![(partition(0), veto)]));
+            }
+            if self.added == Some(node) && !state.isr.contains(&node) {
+                self.direct(node, ShardCommand::Added(vec![partition(0)]));
             }
             if let Some(succession) = self.succession.clone().filter(|_| state.leader == Some(node)) {
                 self.direct(node, ShardCommand::Successions(vec![(partition(0), succession)]));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_metadata::command::RegisterNode;
-use highwater_metadata::image::{FeatureLevel, Image};
+use highwater_metadata::image::{FeatureLevel, Image, PartitionState};
 use highwater_shards::ids::{LeaderEpoch, Map, NodeId, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Assignment, FromControl};
 use highwater_shards::repair::{ElectionParams, PeerCapabilities, ShardCommand};
@@ -87,6 +87,7 @@ impl LogComparisons {
         let mut send = |command| out.send(shard, FromControl::Repair(command));
         let (mut elected, mut quorums, mut vetoes, mut successions) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut added = Vec::new();
         for assignment in assignments {
             let id = assignment.partition;
             let quorum = view.quorum(id);
@@ -97,6 +98,10 @@ impl LogComparisons {
             quorums.extend(quorum.map(|quorum| (id, quorum)));
             vetoes.extend(view.veto(id).map(|veto| (id, veto)));
             successions.extend(own_succession(view, self.node, id).map(|succession| (id, succession)));
+            added.extend(view.partition(id).filter(|state| is_added(state, self.node)).map(|_| id));
+        }
+        if !added.is_empty() {
+            send(ShardCommand::Added(added));
         }
         if self.supports_repair && !elected.is_empty() {
             send(ShardCommand::Elected(elected));
@@ -120,4 +125,10 @@ impl LogComparisons {
         let wait = self.wait / if is_short { SHORT_WAIT_DIVISOR } else { 1 };
         Some(ElectionParams::new(partition, state.elr.clone(), wait))
     }
+}
+
+/// Whether a reassignment adds `node`, and no election relies on its log yet.
+fn is_added(state: &PartitionState, node: NodeId) -> bool {
+    state.adding.contains(&node)
+        && !state.isr.iter().chain(&state.elr).chain(&state.last_leader).any(|&of| of == node)
 }

@@ -261,3 +261,14 @@ fn offsets_that_a_segment_lacks_do_not_pass_for_compacted() {
         assert!(matches!(outcome, Some(Outcome::Failed(Failure::Damaged { .. }))), "{lost}: {outcome:?}");
     }
 }
+
+#[test]
+fn an_earlier_file_of_a_segments_name_is_not_compacted_into_a_replicated_log() {
+    let mut log = Log::default();
+    log.disk.epochs = vec![(LeaderEpoch(1), Offset::ZERO)];
+    log.add_segment(&[batch(Compression::None, 10, &[("a", Some("1"))])]);
+    done(run(log.job(5000), &mut log.disk.clone(), InjectedJobFault::None).0);
+    log.segments[0].begun_ms += 1;
+    let (outcome, _) = run(log.job(5000), &mut log.disk, InjectedJobFault::None);
+    assert!(matches!(outcome, Some(Outcome::Failed(Failure::Damaged { .. }))), "{outcome:?}");
+}

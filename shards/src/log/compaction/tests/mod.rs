@@ -18,6 +18,7 @@ use crate::log::disk::{DiskEvent, DiskOp, OpNo};
 use crate::log::segment::format::{SEGMENT_HEADER_BYTES, Seed, SegmentHeader, put_frame_header};
 use crate::log::segment::index::Index;
 use crate::log::segment::scan::{FIRST_FRAME, FrameCheckLevel, ScanResult, Scanner};
+use crate::log::stored_epochs::StoredEpochs;
 
 const PARTITION: PartitionId = PartitionId { topic: TopicId(77), index: PartitionIndex(3) };
 const CODECS: [Compression; 5] =
@@ -41,6 +42,8 @@ impl Rng {
 /// A simulated disk. `files` holds each file's current content, and `synced` holds what would survive a power loss.
 #[derive(Clone, Default)]
 struct Disk {
+    /// The leader epochs of a log that has other replicas.
+    epochs: Vec<(LeaderEpoch, Offset)>,
     files: BTreeMap<FileName, Vec<u8>>,
     synced: BTreeMap<FileName, Vec<u8>>,
 }
@@ -299,7 +302,7 @@ enum InjectedJobFault {
 /// Runs a job. Returns its outcome (`None` after a crash) and the number of disk operations.
 fn run(job: Job, disk: &mut Disk, fault: InjectedJobFault) -> (Option<Outcome>, u64) {
     let window_bytes = job.limits.window_bytes as u64;
-    let mut cleaning = Cleaning::new(job);
+    let mut cleaning = Cleaning::new(job).within(StoredEpochs(disk.epochs.clone()));
     let mut ops = 0_u64;
     loop {
         let op = cleaning.poll_op(&mut || OpNo(1000 + ops));

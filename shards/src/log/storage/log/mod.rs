@@ -69,6 +69,8 @@ pub(super) struct PartitionLog {
     /// Whether its epochs or its start are a guess. A checkpoint stores this as
     /// [`Damage::has_unconfirmed_epochs`](crate::log::checkpoint::Damage::has_unconfirmed_epochs).
     pub is_rebuilt: bool,
+    /// Whether other replicas can repair the log, so that older copies of its segments count as damage (rule R62).
+    pub is_compared: bool,
     pub work: FileWork,
     /// When retention next checks the log. Normally this is when the first segment expires.
     pub expiry: LogTimer,
@@ -175,6 +177,7 @@ impl PartitionLog {
             unsynced: Unsynced::default(),
             stray_files: StrayFiles::Unknown,
             is_rebuilt: false,
+            is_compared: false,
             work: FileWork::default(),
             expiry: LogTimer::default(),
             roll: LogTimer::default(),

@@ -194,6 +194,7 @@ impl ShardReplication {
             ShardCommand::Elected(all) => self.candidacies.announce_elections(all),
             ShardCommand::Quorums(all) => self.candidacies.announce_quorums(all),
             ShardCommand::Vetoes(all) => self.candidacies.announce_vetoes(all),
+            ShardCommand::Added(all) => self.candidacies.announce_added(all),
             ShardCommand::Successions(all) => self.drains.announce(all),
             ShardCommand::Slack(slack) => self.core.slack = slack,
             ShardCommand::Verify => {

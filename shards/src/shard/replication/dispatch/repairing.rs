@@ -129,7 +129,7 @@ impl ShardReplication {
     fn end_pass(&mut self, replicas: &mut Replicas, slot: Slot, stuck_end: Option<Offset>) {
         let (has_no_source, due) = self.repairs.end_pass(self.core.now, slot);
         let has_no_source = match stuck_end {
-            Some(end) if self.truncate_uncommitted(replicas, slot, end) => {
+            Some(end) if replicas.is_in_hole(slot, end) && self.truncate_uncommitted(replicas, slot, end) => {
                 marks::reach(RareBranch::StaleLeaderTruncates);
                 false
             }

@@ -51,6 +51,7 @@ impl ShardReplication {
             &mut partition.compares,
             self.core.peers.all_support_repair(&assignment.replicas),
         );
+        storage.set_compared(slot, partition.compares);
         if partition.compares && !compared {
             // A job from before would remove tombstones and markers that the other replicas are not told of (rule R39).
             let was_running = storage.cancel_compaction_of(slot);

@@ -23,10 +23,13 @@ impl Following {
         (conn, handle): (ConnId, Handle),
         removed: Offset,
     ) -> bool {
-        let partition = &mut replicas.partitions[slot];
+        let (cleaned, partition) = (replicas.storage.cleaned(slot), &mut replicas.partitions[slot]);
         let (start, end) = (partition.log_start(), partition.log_end());
         // The log holds records whose tombstones and markers it would never get.
         let misses_tombstones = start < end && end < removed && partition.removal.applied < removed;
+        // The others did not wait for its compaction while it was no replica (rule R39a).
+        let was_overtaken =
+            partition.is_added && start < end && partition.removal.applied.max(cleaned).max(start) < removed;
         if start == end {
             let has_changed = removed > partition.removal.applied.max(start);
             (partition.removal.removed, partition.removal.applied) = (removed, removed);
@@ -36,7 +39,8 @@ impl Following {
             }
         }
         replicas.partitions[slot].removal.on_removed(removed);
-        let at_once = if misses_tombstones && !core.peer_supports(conn, |peer| peer.supports_veto) {
+        let may_recopy = core.peer_supports(conn, |peer| peer.supports_veto);
+        let at_once = if misses_tombstones && !may_recopy || was_overtaken && !misses_tombstones {
             empty_stale_log(core, replicas, slot, removed)
         } else if repairs.set_misses_tombstones(core, slot, misses_tombstones) {
             if misses_tombstones {
@@ -101,7 +105,7 @@ impl Following {
     }
 }
 
-/// Empties a stale log whose leader is too old to wait for its recopying. Returns whether it did.
+/// Empties a stale log whose leader would not wait for its recopying. Returns whether it did.
 fn empty_stale_log(
     core: &mut ReplicationCore,
     replicas: &mut ReplicaCore,

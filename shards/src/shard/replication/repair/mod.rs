@@ -96,14 +96,16 @@ impl Suppliers<'_> {
             || self.candidacies.answers(slot).iter().any(|answer| answer.id() == source)
     }
 
-    /// Returns the end of the longest follower of a stale leader, if that lies in a hole. Such a leader fills no hole, so
-    /// no follower would ever enter the ISR and take the lead.
+    /// Returns the end of the longest follower of a stale leader, if each is stale too or ends in a hole. Such a leader
+    /// fills no hole, so no follower would ever become whole and take the lead.
     pub fn stuck_followers_end(self, replicas: &ReplicaCore, slot: Slot) -> Option<Offset> {
         let end = self.leading.log_infos(slot).map(|(_, log)| log.log_end).max()?;
         let is_stuck = replicas.has_lost_tombstones(slot, Offset::ZERO)
-            && self.candidacies.assignment(slot)?.isr.len() == 1
             && self.leading.log_infos(slot).count() == self.candidacies.others(slot).count()
-            && replicas.holes(slot).iter().any(|hole| hole.contains(&end));
+            && self
+                .leading
+                .log_infos(slot)
+                .all(|(_, log)| log.is_stale || replicas.is_in_hole(slot, log.log_end));
         is_stuck.then_some(end)
     }
 }
