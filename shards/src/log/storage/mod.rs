@@ -301,7 +301,7 @@ impl Storage {
         self.core.space.on_written(len);
         self.budget.iter_mut().for_each(|budget| budget.on_appended(now, len));
         self.applier().keep(slot, batch);
-        if self.core.pieces.on_appended(now, len) {
+        if self.core.pieces.on_appended(now, len, urgency) {
             self.agenda.moves.keep_up(&self.core, slot);
         }
         Ok(placed.marker)

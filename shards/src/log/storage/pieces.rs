@@ -5,9 +5,13 @@
 
 use std::time::Duration;
 
+use crate::log::journal::Urgency;
 use crate::time::Instant;
 
 const PIECE_BYTES: u64 = 32 * 1024;
+/// Appends that wait for no flush do not queue behind a piece on the disk. They only lose the core to its thread, which
+/// costs about as much for a large piece as for a small one.
+const LAZY_PIECE_BYTES: u64 = 256 * 1024;
 /// Appends are sparse if they need this many turns to fill a piece.
 const TURNS_PER_PIECE: u64 = 4;
 /// The mean of a turn's bytes reaches back about this many turns.
@@ -20,6 +24,9 @@ const CATCH_UP_FACTOR: u64 = 2;
 #[derive(Debug)]
 pub(super) struct ChorePieces {
     piece_bytes: u64,
+    lazy_piece_bytes: u64,
+    /// Until when another append that waits for a flush is expected.
+    flushes_until: Instant,
     /// The last turn with appends, and their bytes.
     turn: Option<Instant>,
     turn_bytes: u64,
@@ -32,24 +39,35 @@ pub(super) struct ChorePieces {
 
 impl ChorePieces {
     pub fn new(move_bytes: u64) -> Self {
-        let piece_bytes = PIECE_BYTES.min(move_bytes / 2);
-        Self { piece_bytes, turn: None, turn_bytes: 0, recent_bytes: 0, earned_bytes: 0, appended_bytes: 0 }
+        let [piece_bytes, lazy_piece_bytes] =
+            [PIECE_BYTES, LAZY_PIECE_BYTES].map(|bytes| bytes.min(move_bytes / 2));
+        Self {
+            piece_bytes,
+            lazy_piece_bytes,
+            flushes_until: Instant::ZERO,
+            turn: None,
+            turn_bytes: 0,
+            recent_bytes: 0,
+            earned_bytes: 0,
+            appended_bytes: 0,
+        }
     }
 
     /// Returns whether sparse appends have earned a further copy.
     #[inline]
-    pub fn on_appended(&mut self, now: Instant, len: u64) -> bool {
+    pub fn on_appended(&mut self, now: Instant, len: u64, urgency: Urgency) -> bool {
+        if urgency == Urgency::Sync {
+            self.flushes_until = now + LINGER;
+        }
         if self.turn.replace(now) != Some(now) {
             self.recent_bytes -= self.recent_bytes / MEAN_TURNS;
             self.recent_bytes += std::mem::take(&mut self.turn_bytes);
         }
         self.turn_bytes += len;
         self.appended_bytes += len;
-        if self.bytes(now).is_none() {
-            return false;
-        }
+        let Some(piece_bytes) = self.bytes(now) else { return false };
         self.earned_bytes += len;
-        self.earned_bytes * CATCH_UP_FACTOR >= self.piece_bytes
+        self.earned_bytes * CATCH_UP_FACTOR >= piece_bytes
     }
 
     pub fn on_copy_begun(&mut self) {
@@ -60,6 +78,24 @@ impl ChorePieces {
     pub fn bytes(&self, now: Instant) -> Option<u64> {
         let is_sparse =
             (self.recent_bytes + self.turn_bytes) / MEAN_TURNS <= self.piece_bytes / TURNS_PER_PIECE;
-        (is_sparse && now < self.turn? + LINGER).then_some(self.piece_bytes)
+        let bytes = if now < self.flushes_until { self.piece_bytes } else { self.lazy_piece_bytes };
+        (is_sparse && now < self.turn? + LINGER).then_some(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_are_small_only_while_appends_wait_for_flushes() {
+        let (mut pieces, later) = (ChorePieces::new(1 << 20), Instant::ZERO + LINGER);
+        let mut piece_after = |now, urgency| {
+            pieces.on_appended(now, 100, urgency);
+            pieces.bytes(now)
+        };
+        assert_eq!(piece_after(Instant::ZERO, Urgency::Sync), Some(PIECE_BYTES));
+        assert_eq!(piece_after(Instant::ZERO + LINGER / 2, Urgency::Lazy), Some(PIECE_BYTES));
+        assert_eq!(piece_after(later, Urgency::Lazy), Some(LAZY_PIECE_BYTES));
     }
 }
