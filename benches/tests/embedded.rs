@@ -42,6 +42,20 @@ fn names_of_measured(rows: &[Value], figure: &str) -> Vec<String> {
 }
 
 #[test]
+fn a_polled_record_is_measured_beside_its_floor() {
+    let rows = run("polled", &format!("--polled --record-size=104 --set={SMALL}"));
+    if std::thread::available_parallelism().unwrap().get() == 1 {
+        return assert!(rows.unwrap_err().contains("needs two cores"));
+    }
+    let names = [
+        "floor: two polling threads",
+        "polled: until its delivery report",
+        "polled: until the reader has it",
+    ];
+    assert_eq!(names_of_measured(&rows.unwrap(), "p99_us"), names);
+}
+
+#[test]
 fn the_floor_of_replication_passes_its_own_checks_and_leaves_no_file() {
     for flags in ["--size 40000 --cipher", "--fsync"] {
         let folder = new_folder("floor");

@@ -13,7 +13,7 @@ use crate::units::{parse_count, parse_duration, parse_key_value, parse_size};
 /// A record's value begins with the time at which it was due.
 pub const STAMP_BYTES: usize = size_of::<u64>();
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(mut_arg("out", |arg| arg.help("Folder for report.html and summary.json [default: ./bench-results/TIME-embedded]")))]
 #[command(mut_arg("json", |arg| arg.help("Print the rows as JSON, and write files only with --out")))]
 pub struct EmbeddedArgs {
@@ -23,6 +23,11 @@ pub struct EmbeddedArgs {
     /// Open loop: poll for the last 100 us before a record is due, for exact times at the cost of CPU
     #[arg(long, requires = "rate")]
     pub spin: bool,
+    /// Measure a thread that polls a polling shard, beside two bare threads: one record in flight, at most --rate a
+    /// second [default: 50k], with `highwater.durability=replicated` unless it is given. Writes no page
+    #[arg(long, conflicts_with_all = ["spin", "in_flight", "threads", "reader", "client", "rival", "rounds", "nodes"])]
+    #[arg(conflicts_with_all = ["partitions", "spread", "fault", "config", "cluster", "out"])]
+    pub polled: bool,
     /// Closed loop: records that are not acknowledged yet. Some thousands give the highest rate
     #[arg(long, short = 'w', default_value_t = 1, conflicts_with = "rate", value_parser = value_parser!(u32).range(1..))]
     pub in_flight: u32,

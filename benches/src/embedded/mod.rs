@@ -3,6 +3,7 @@
 
 mod cluster;
 mod handles;
+mod polled;
 mod publisher;
 mod readers;
 mod tally;
@@ -48,6 +49,9 @@ pub fn run(args: &EmbeddedArgs) -> Result<()> {
     // As `Engine::advice` asks of a program. The other nodes inherit it.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     crate::waiting::catch_signals()?;
+    if args.polled {
+        return polled::run(args);
+    }
     let mut cluster = BenchCluster::start(args)?;
     let mut all = Vec::new();
     let mut report = |rows: Vec<EmbeddedRow>| {
