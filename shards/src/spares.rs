@@ -113,6 +113,14 @@ pub fn freeze(mut buffer: BytesMut) -> Bytes {
     bytes
 }
 
+/// Like [`Bytes::copy_from_slice`], for bytes that hold no secret.
+#[doc(hidden)]
+pub fn copy_plain(bytes: &[u8]) -> Bytes {
+    let mut buffer = buffer(bytes.len());
+    buffer.extend_from_slice(bytes);
+    freeze(buffer)
+}
+
 /// Like [`Bytes::copy_from_slice`], for a driver that ends each turn with [`wipe_copies`].
 pub fn copy(bytes: &[u8]) -> Bytes {
     let mut buffer = buffer(bytes.len());

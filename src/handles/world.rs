@@ -85,6 +85,11 @@ pub trait LocalShards: Send + Sync {
     fn submit_committed(&self, shard: ShardId, token: Token, partition: PartitionId, op: Op) {
         self.submit(shard, token, partition, Op::Committed(Box::new(op)));
     }
+
+    /// Like [`Self::submit_committed`], from within an answer of that shard. It may overtake other operations.
+    fn repeat_committed(&self, shard: ShardId, token: Token, partition: PartitionId, op: Op) {
+        self.submit_committed(shard, token, partition, op);
+    }
 }
 
 /// The far end of a connection.

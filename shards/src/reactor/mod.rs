@@ -19,6 +19,7 @@ pub mod glommio;
 pub mod handover;
 #[doc(hidden)]
 pub mod keepalive;
+mod lane;
 mod lifecycle;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod mailbox;
@@ -37,7 +38,7 @@ pub mod tls;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod uring;
 
-/// What `bell.rs`, `passing.rs` and `spill_queue.rs` share between threads. The loom tests compile those files a second
+/// What `bell.rs`, `lane.rs`, `passing.rs` and `spill_queue.rs` share between threads. The loom tests compile those files a second
 /// time, with a `sync` module of their own.
 mod sync {
     pub use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering, fence};

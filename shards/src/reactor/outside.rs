@@ -13,17 +13,26 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::task::Waker;
 use std::thread::ThreadId;
 
+use bytes::Bytes;
+
 use super::mailbox::Doorbell;
-use super::passing::SpillQueue;
+use super::passing::{Lane, SpillQueue};
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, ReplyTo, ShardMail, Token};
 use crate::observation::Observation;
+use crate::spares;
 
 /// The reserved shard id used as the sender of operations from non-shard threads.
 pub(super) const OUTSIDE: ShardId = ShardId::OUTSIDE;
 
 /// Maximum number of messages from other threads that a shard handles per event loop iteration.
 const MESSAGES_PER_TURN: usize = 1024;
+
+/// A batch up to this size travels in its message's slot. Its sender's memory then stays in its sender's cache.
+#[doc(hidden)]
+pub const INLINE_BYTES_MAX: usize = 880;
+const RING_SLOTS: usize = 32;
+const REPEAT_SLOTS: usize = 64;
 
 thread_local!(static SHARDS_HERE: Cell<usize> = const { Cell::new(0) });
 
@@ -68,7 +77,9 @@ pub(super) enum FromOutside {
 }
 
 struct GateShared {
-    messages: SpillQueue<GateMessage>,
+    messages: Lane<GateMessage, INLINE_BYTES_MAX>,
+    /// What the shard's own callbacks send, which would take the lane's sending end out of the program's cache.
+    repeats: SpillQueue<ShardMail>,
     doorbell: Arc<Doorbell>,
     last: AtomicU64,
     has_ended: AtomicBool,
@@ -91,7 +102,8 @@ impl fmt::Debug for Gate {
 impl Gate {
     pub(super) fn new(doorbell: &Arc<Doorbell>) -> Self {
         Self(Arc::new(GateShared {
-            messages: SpillQueue::new(MESSAGES_PER_TURN),
+            messages: Lane::new(RING_SLOTS, MESSAGES_PER_TURN),
+            repeats: SpillQueue::new(REPEAT_SLOTS),
             doorbell: Arc::clone(doorbell),
             last: AtomicU64::new(0),
             has_ended: AtomicBool::new(false),
@@ -179,7 +191,17 @@ impl fmt::Debug for Visitor {
 impl Visitor {
     /// Sends an operation to the shard. The answer comes with the same `token`.
     pub fn submit(&self, token: Token, partition: PartitionId, op: Op) {
-        self.send(GateMessage::Op(self.conn, token, partition, op));
+        let message = |op| GateMessage::Op(self.conn, token, partition, op);
+        if let Op::Append { acks, deadline, ref records } = op
+            && self
+                .gate
+                .0
+                .messages
+                .push_with(records, || message(Op::Append { acks, deadline, records: Bytes::new() }))
+        {
+            return self.ring();
+        }
+        self.send(message(op));
     }
 
     /// Like [`Self::submit`] with [`Op::Committed`], whose box the shard allocates.
@@ -188,9 +210,21 @@ impl Visitor {
         self.send(GateMessage::Committed(self.conn, token, partition, op));
     }
 
+    /// Like [`Self::submit_committed`], from within [`Answers::on_answer`]. It may overtake other operations.
+    #[doc(hidden)]
+    pub fn repeat_committed(&self, token: Token, partition: PartitionId, op: Op) {
+        let reply_to = ReplyTo { shard: OUTSIDE, conn: self.conn, token };
+        self.gate.0.repeats.push(ShardMail::Op { reply_to, partition, op: Op::Committed(Box::new(op)) });
+        self.ring();
+    }
+
     fn send(&self, message: GateMessage) {
+        self.gate.0.messages.push(message);
+        self.ring();
+    }
+
+    fn ring(&self) {
         let shared = &self.gate.0;
-        shared.messages.push(message);
         shared.doorbell.ring();
         // The shard may have ended before it saw the message.
         if shared.has_ended.load(Ordering::SeqCst) {
@@ -225,8 +259,14 @@ impl GateReceiver {
         Self { gate, callbacks: Map::default() }
     }
 
+    #[inline]
+    pub fn next_repeat(&self) -> Option<ShardMail> {
+        self.gate.0.repeats.pop()
+    }
+
+    #[inline]
     pub fn is_empty(&self) -> bool {
-        self.gate.0.messages.is_empty()
+        self.gate.0.messages.is_empty() && self.gate.0.repeats.is_empty()
     }
 
     /// Returns the next input from another thread. An in-process client's operation appears as a message from the
@@ -236,8 +276,18 @@ impl GateReceiver {
             let reply_to = ReplyTo { shard: OUTSIDE, conn, token };
             Some(FromOutside::Mail(ShardMail::Op { reply_to, partition, op }))
         };
+        let with_bytes = |mut message, bytes: &[u8]| {
+            if let (GateMessage::Op(.., Op::Append { records, .. }), false) = (&mut message, bytes.is_empty())
+            {
+                *records = spares::copy_plain(bytes);
+            }
+            message
+        };
+        if let Some(repeat) = self.next_repeat() {
+            return Some(FromOutside::Mail(repeat));
+        }
         loop {
-            match self.gate.0.messages.pop()? {
+            match self.gate.0.messages.pop_with(with_bytes)? {
                 GateMessage::Enter(conn, answers) => {
                     self.callbacks.insert(conn, answers);
                 }

@@ -2,6 +2,7 @@
 //!
 //! This file imports its atomics from `super::sync`, so that `passing_under_loom.rs` can substitute loom's.
 
+pub use super::lane::Lane;
 pub use super::spill_queue::SpillQueue;
 use super::sync::{AtomicBool, Ordering, fence};
 

@@ -1,4 +1,4 @@
-//! Tests `passing.rs` and `spill_queue.rs` under loom, which also fails a call that spins until another thread goes on.
+//! Tests `lane.rs`, `passing.rs` and `spill_queue.rs` under loom, which also fails a call that spins until another thread goes on.
 
 mod sync {
     pub use loom::cell::UnsafeCell;
@@ -9,13 +9,17 @@ mod sync {
 #[expect(clippy::duplicate_mod, reason = "with other atomics")]
 mod spill_queue;
 
+#[path = "lane.rs"]
+#[expect(clippy::duplicate_mod, reason = "with other atomics")]
+mod lane;
+
 #[path = "passing.rs"]
 #[expect(clippy::duplicate_mod, reason = "with other atomics")]
 mod passing;
 
 use loom::sync::Arc;
 use loom::thread;
-use passing::{SpillQueue, WorkFlag};
+use passing::{Lane, SpillQueue, WorkFlag};
 use sync::{AtomicBool, Ordering};
 
 #[test]
@@ -93,6 +97,56 @@ fn a_sender_that_stops_within_its_push_makes_no_other_one_allocate() {
         });
         assert_eq!(counted.count_total, 0);
     });
+}
+
+#[test]
+fn a_lane_keeps_the_order_between_its_ring_and_its_spill() {
+    let mut model = loom::model::Builder::new();
+    model.preemption_bound = Some(3);
+    model.check(|| {
+        let lane = Arc::new(Lane::<u8, 1>::new(1, 1));
+        let sender = Arc::clone(&lane);
+        let other = thread::spawn(move || {
+            (0..3).filter(|&item| !sender.push_with(&[item], || item)).for_each(|item| sender.push(item))
+        });
+        let pop =
+            || lane.pop_with(|item, bytes| bytes.iter().all(|&byte| byte == item).then_some(item).unwrap());
+        let mut items = Vec::from_iter((0..3).filter_map(|_| pop()));
+        other.join().unwrap();
+        items.extend(std::iter::from_fn(pop));
+        assert_eq!((items, lane.is_empty()), (vec![0, 1, 2], true));
+    });
+}
+
+#[test]
+fn two_senders_of_a_lane_keep_their_own_orders() {
+    let mut model = loom::model::Builder::new();
+    model.preemption_bound = Some(2);
+    model.check(|| {
+        let lane = Arc::new(Lane::<u8>::new(2, 1));
+        let own = Arc::clone(&lane);
+        let other = thread::spawn(move || (0..2).for_each(|item| own.push(item)));
+        lane.push(2);
+        let first = lane.pop();
+        lane.push(3);
+        other.join().unwrap();
+        let mut items = Vec::from_iter(first.into_iter().chain(std::iter::from_fn(|| lane.pop())));
+        items.sort_by_key(|item| item / 2);
+        assert_eq!(items, [0, 1, 2, 3]);
+    });
+}
+
+#[test]
+fn a_sender_that_stops_within_the_ring_holds_up_no_other_item() {
+    let lane = super::passing::Lane::<u8>::new(2, 2);
+    let others = || {
+        for item in 1..10 {
+            lane.push(item);
+            assert_eq!([lane.pop(), lane.pop()], [Some(item), None]);
+        }
+    };
+    assert!(lane.push_with(&[], || u8::try_from(allocation_counter::measure(others).count_total).unwrap()));
+    assert_eq!(lane.pop(), Some(0), "and nothing was allocated");
 }
 
 #[derive(Default)]

@@ -36,9 +36,14 @@ impl ImageChanges {
         Self { next: next_change(env), is_woken, waker: waker(wake) }
     }
 
+    #[inline]
+    pub fn may_have_changed(&self) -> bool {
+        self.is_woken.load(Ordering::SeqCst)
+    }
+
     /// Is ready with `true` when the metadata has changed, and with `false` when the engine has stopped.
     pub fn poll(&mut self, env: &HandleEnv) -> Poll<bool> {
-        if !self.is_woken.swap(false, Ordering::SeqCst) {
+        if !self.may_have_changed() || !self.is_woken.swap(false, Ordering::SeqCst) {
             return Poll::Pending;
         }
         let is_running = std::task::ready!(self.next.as_mut().poll(&mut Context::from_waker(&self.waker)));

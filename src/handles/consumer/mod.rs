@@ -1,5 +1,6 @@
 //! An in-process consumer that reads all partitions of a topic concurrently.
 
+mod feeds;
 mod image_changes;
 mod offsets;
 mod position;
@@ -11,7 +12,7 @@ use std::future::poll_fn;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -20,6 +21,7 @@ use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadEnds, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers as _;
 
+use self::feeds::{Credit, end_of, feeds_on};
 use self::image_changes::ImageChanges;
 pub(super) use self::position::Origin;
 pub use self::position::Start;
@@ -200,6 +202,7 @@ impl ConsumerBuilder {
             more: VecDeque::new(),
             paused: BTreeSet::new(),
             is_first: true,
+            is_trying: false,
             routes: LeaderRoutes::new(topic, &self.env, Arc::clone(&inbox) as _),
             watches: Watches::new(&self.env, Arc::clone(&inbox) as _, Arc::clone(&signal) as _),
             inbox,
@@ -253,6 +256,7 @@ struct PartitionReader {
     /// How many of its reads the program has yet to take, and their size.
     reads_ahead: u32,
     bytes_ahead: usize,
+    credit: Credit,
     /// The number of requests in a row that have met damage.
     failures: u32,
     /// The damage that the program was told of last, so that it hears of it once.
@@ -268,6 +272,7 @@ impl PartitionReader {
             overdue_since_ms: None,
             reads_ahead: 0,
             bytes_ahead: 0,
+            credit: Credit::default(),
             failures: 0,
             reported_damage: None,
         }
@@ -318,6 +323,8 @@ pub struct Consumer {
     more: VecDeque<Consumer>,
     /// Whether this topic is looked at before those.
     is_first: bool,
+    /// Whether the poll in progress is a `try_recv`, which leaves no waker where the shards look for one.
+    pub(super) is_trying: bool,
     paused: BTreeSet<u32>,
     image_changes: ImageChanges,
     pub(super) routes: LeaderRoutes,
@@ -354,9 +361,28 @@ impl Consumer {
     /// Returns records that are ready, or `None` instead of waiting.
     ///
     /// For batches that are not compressed, this suits [a thread that polls](crate::Producer#a-thread-that-polls).
+    #[inline]
     pub fn try_recv(&mut self) -> Option<Result<Records>> {
+        if self.has_nothing_to_do() { None } else { self.try_poll() }
+    }
+
+    /// This writes nothing, and reads only what changes when there is something to do.
+    fn has_nothing_to_do(&self) -> bool {
+        self.inbox.is_empty()
+            && self.ready.is_empty()
+            && self.due.is_empty()
+            && self.ended.is_none()
+            && !(self.inbox.has_ended() || self.image_changes.may_have_changed() || self.env.is_inherited())
+            && !self.watches.has_fetches_due()
+            && self.more.iter().all(Self::has_nothing_to_do)
+    }
+
+    fn try_poll(&mut self) -> Option<Result<Records>> {
         let _call = TryCall::begin();
-        self.next().wait_for(Duration::ZERO)
+        self.is_trying = true;
+        let outcome = self.poll(&mut Context::from_waker(Waker::noop()));
+        self.is_trying = false;
+        if let Poll::Ready(outcome) = outcome { Some(outcome) } else { None }
     }
 
     /// Returns the offset from which the program gets a partition's next records. This is `None` if the partition is not
@@ -435,8 +461,8 @@ impl Consumer {
 
     /// Is ready once no partition waits for the end of its log.
     fn poll_latest(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.advance(cx, PartitionReader::wants_latest);
-        self.more.iter_mut().for_each(|other| other.advance(cx, PartitionReader::wants_latest));
+        self.advance(Some(cx.waker()), PartitionReader::wants_latest);
+        self.more.iter_mut().for_each(|other| other.advance(Some(cx.waker()), PartitionReader::wants_latest));
         if self.wants_latest() { Poll::Pending } else { Poll::Ready(()) }
     }
 
@@ -530,27 +556,28 @@ impl Consumer {
             return Poll::Ready(Err(Error::stopped()));
         }
         if self.is_over() {
-            self.advance(cx, |_| false);
+            self.advance(None, |_| false);
             return Poll::Ready(Err(self.ended.clone().expect("its end was reported")));
         }
         std::task::ready!(super::pacing::poll_pace(cx));
+        let waker = Some(cx.waker()).filter(|_| !self.is_trying);
         self.is_first = !self.is_first || self.more.is_empty();
-        let own = if self.is_first { self.poll_own(cx) } else { Poll::Pending };
+        let own = if self.is_first { self.poll_own(waker) } else { Poll::Pending };
         if own.is_ready() {
             return own;
         }
         for _ in 0..self.more.len() {
-            let polled = self.more[0].poll_own(cx);
+            let polled = self.more[0].poll_own(waker);
             self.more.rotate_left(1);
             if polled.is_ready() {
                 return polled;
             }
         }
-        if self.is_first { own } else { self.poll_own(cx) }
+        if self.is_first { own } else { self.poll_own(waker) }
     }
 
-    fn poll_own(&mut self, cx: &mut Context<'_>) -> Poll<Result<Records>> {
-        self.advance(cx, |_| true);
+    fn poll_own(&mut self, waker: Option<&Waker>) -> Poll<Result<Records>> {
+        self.advance(waker, |_| true);
         let first = self.ready.iter().position(|ready| !self.paused.contains(&ready.partition));
         let ready = first.map(|at| self.take_ready(at));
         self.watches.flush();
@@ -581,6 +608,7 @@ impl Consumer {
         reader.bytes_ahead -= ready.outcome.as_ref().map_or(0, Records::bytes);
         if is_whole {
             reader.reads_ahead -= 1;
+            reader.credit.give();
             // The next ones are on their way while the program looks at these.
             self.ask(partition);
         }
@@ -588,14 +616,14 @@ impl Consumer {
     }
 
     pub(super) fn take_answers(&mut self) {
-        while let Some((token, answer)) = self.inbox.next() {
-            self.on_answer(token, answer);
+        while let Some((token, answer, is_own_list)) = self.inbox.next() {
+            self.on_answer(token, answer, is_own_list);
         }
     }
 
     /// Takes in what has happened, and sends the requests of the partitions that `may_ask`.
-    fn advance(&mut self, cx: &mut Context<'_>, may_ask: fn(&PartitionReader) -> bool) {
-        self.signal.0.register(cx.waker());
+    fn advance(&mut self, waker: Option<&Waker>, may_ask: fn(&PartitionReader) -> bool) {
+        waker.into_iter().for_each(|waker| self.signal.0.register(waker));
         let mut has_stopped = self.inbox.has_ended();
         self.take_answers();
         while self.ended.is_none()
@@ -607,6 +635,9 @@ impl Consumer {
         }
         if has_stopped {
             self.ended = Some(Error::stopped());
+        }
+        if self.due.is_empty() {
+            return;
         }
         let mut due = std::mem::take(&mut self.due);
         due.retain(|partition| {
@@ -653,7 +684,7 @@ impl Consumer {
             Need::Batch(offset) => {
                 let bytes_max = if reader.position.offset().is_some() { bytes_max } else { 1 };
                 let read = PartitionRead { index, current_epoch, offset, bytes_max };
-                submit(Op::Committed(Box::new(read_op(read, false))))
+                submit(Op::Committed(Box::new(read_op(read, 0))))
             }
             Need::Records(offset) => self.watches.watch(
                 &image,
@@ -661,6 +692,7 @@ impl Consumer {
                 node,
                 token,
                 PartitionRead { index, current_epoch, offset, bytes_max },
+                (&reader.credit, READS_AHEAD_MAX - reader.reads_ahead),
             ),
         };
         reader.wait = Wait::Answer { leader: (node, epoch), is_watch: matches!(need, Need::Records(_)) };
@@ -676,18 +708,21 @@ impl Consumer {
         reader.wait = Wait::Retry(self.env.after(backoff, move || inbox.on_answer(token, Answer::Readable)));
     }
 
-    fn on_answer(&mut self, token: Token, answer: Answer) {
+    fn on_answer(&mut self, token: Token, answer: Answer, is_own_list: bool) {
         let (request, partition) = ((token.0 >> 32) as u32, token.0 as u32);
         let reader = &mut self.partitions[partition as usize];
         if reader.requests != request {
             return;
         }
-        self.due.push(partition);
-        let Wait::Answer { leader: (_, epoch), is_watch } =
-            std::mem::replace(&mut reader.wait, Wait::Nothing)
-        else {
-            return;
+        let Wait::Answer { leader: (node, epoch), is_watch } = reader.wait else {
+            reader.wait = Wait::Nothing;
+            return self.due.push(partition);
         };
+        let is_fed = is_watch && node == self.env.node && feeds_on(&answer);
+        if !is_fed {
+            reader.wait = Wait::Nothing;
+            self.due.push(partition);
+        }
         if matches!(answer, Answer::Read(Ok(_)) | Answer::Located(Ok(_))) {
             (reader.failures, reader.reported_damage) = (0, None);
         }
@@ -696,7 +731,7 @@ impl Consumer {
             Answer::Located(Ok(found)) if reader.position.on_located(epoch, found, self.env.wall_ms()) => {}
             Answer::Read(Ok(read)) if reader.position.on_earlier_batch(epoch, Some(&read)) => {}
             Answer::Read(Ok(read)) if !(is_watch && read.records.is_empty()) => {
-                self.on_read(partition, epoch, read)
+                self.on_read(partition, epoch, read, is_own_list)
             }
             Answer::EpochEnd(Ok(found)) => {
                 if let Some((from, to)) = reader.position.on_epoch_end(epoch, found) {
@@ -721,16 +756,24 @@ impl Consumer {
         }
     }
 
-    fn on_read(&mut self, partition: u32, leader: LeaderEpoch, mut read: ReadOut) {
+    fn on_read(&mut self, partition: u32, leader: LeaderEpoch, mut read: ReadOut, is_own_list: bool) {
+        let offset =
+            self.partitions[partition as usize].position.offset().expect("records are read at an offset");
+        let (end, outcome) = (end_of(&read), Records::drain(&self.topic, partition, offset, &mut read));
+        self.inbox.give_back(read.records, is_own_list);
+        // A feed goes on behind the whole read.
+        if outcome.as_ref().ok().map(|records| records.next) != end {
+            self.cancel(partition, false);
+            self.due.push(partition);
+        }
         let reader = &mut self.partitions[partition as usize];
-        let offset = reader.position.offset().expect("records are read at an offset");
-        let outcome = Records::drain(&self.topic, partition, offset, &mut read);
-        self.inbox.give_back(read.records);
         match &outcome {
             Ok(records) => reader.position.on_read(leader, records.next, &records.epochs),
             Err(_) => reader.wait = Wait::Seek,
         }
-        if !outcome.as_ref().is_ok_and(Records::has_nothing_to_deliver) {
+        if outcome.as_ref().is_ok_and(Records::has_nothing_to_deliver) {
+            reader.credit.give();
+        } else {
             self.hand_over(partition, outcome, None);
         }
     }

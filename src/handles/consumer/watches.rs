@@ -1,29 +1,26 @@
-//! A consumer's reads that wait for records. Each is answered once, with records or an error, unless it is cancelled.
+//! A consumer's reads that wait for records. Each is answered with records or an error, unless it is cancelled.
 //!
-//! A local shard only says that there is something to read. That answer reads again on the shard's own thread, so the
-//! records are there when the consumer's thread is awake. Another node gets one fetch for all of its partitions that are wanted.
+//! A local shard goes on to feed the consumer (`feeds.rs`). Another node answers once, and gets one fetch for all of its partitions that are wanted.
 
-#![expect(
-    clippy::disallowed_types,
-    reason = "driver: answers arrive on other threads, and shards only try the lock"
-)]
+#![expect(clippy::disallowed_types, reason = "driver: answers arrive on other threads")]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId};
+use highwater_shards::ids::{NodeId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers;
 use litemap::LiteMap;
 
+use super::feeds::{Credit, Feeds};
 use crate::errands::{Errands, Runner, slots_for};
 use crate::handle_env::HandleEnv;
 use crate::inbox::InboxOwner;
 use crate::link::requests::{KafkaCalls, PartitionRead, TopicCalls};
 use crate::metadata::image::{Image, Topic};
-use crate::world::{Helper, LocalShards};
+use crate::world::Helper;
 
 /// How long a node keeps a fetch of idle partitions.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
@@ -31,14 +28,12 @@ const FETCH_WAIT: Duration = Duration::from_millis(500);
 pub(super) struct Watches {
     env: Arc<HandleEnv>,
     inbox: Arc<dyn Answers>,
-    local: Arc<LocalWatches>,
-    /// The newest read of each partition of this node.
-    local_reads: BTreeMap<PartitionIndex, LocalRead>,
+    feeds: Feeds,
     fetchers: LiteMap<NodeId, Arc<Errands<Arc<Fetcher>>>>,
 }
 
-/// Returns a read, which waits for records if `watches`.
-pub(super) fn read_op(read: PartitionRead, watches: bool) -> Op {
+/// Returns a read, which waits for further records if it finds fewer than `watch_below_bytes`.
+pub(super) fn read_op(read: PartitionRead, watch_below_bytes: u32) -> Op {
     Op::Read {
         from_follower: false,
         nearer: Vec::new(),
@@ -46,7 +41,7 @@ pub(super) fn read_op(read: PartitionRead, watches: bool) -> Op {
         offset: read.offset,
         bytes_max: read.bytes_max,
         first_batch_whole: true,
-        watch_below_bytes: watches.into(),
+        watch_below_bytes,
     }
 }
 
@@ -56,15 +51,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Watches {
     pub fn new(env: &Arc<HandleEnv>, inbox: Arc<dyn Answers>, reader: Arc<dyn InboxOwner>) -> Self {
-        let local = Arc::new_cyclic(|local| LocalWatches {
-            shards: env.world.enter(Arc::new(Rereader {
-                local: Weak::clone(local),
-                inbox: Arc::clone(&inbox),
-                reader,
-            })),
-            reads: Mutex::default(),
-        });
-        Self { env: Arc::clone(env), inbox, local, local_reads: BTreeMap::new(), fetchers: LiteMap::new() }
+        let feeds = Feeds::new(env, Arc::clone(&inbox), reader);
+        Self { env: Arc::clone(env), inbox, feeds, fetchers: LiteMap::new() }
     }
 
     /// Returns whether an answer will come. The low half of `token` is the partition's index. Call [`Self::flush`] later.
@@ -75,6 +63,7 @@ impl Watches {
         node: NodeId,
         token: Token,
         read: PartitionRead,
+        credit: (&Credit, u32),
     ) -> bool {
         if node != self.env.node {
             let open = || {
@@ -102,12 +91,7 @@ impl Watches {
         }
         let partition = topic.partition_id(read.index);
         let Some(shard) = image.local_shard(partition) else { return false };
-        let local_read = LocalRead { token, read, shard, partition };
-        self.local_reads.insert(read.index, local_read);
-        if let Ok(mut reads) = self.local.reads.try_lock() {
-            reads.insert(read.index, local_read);
-        }
-        self.local.submit(&local_read);
+        self.feeds.begin((shard, partition), token, read, credit);
         true
     }
 
@@ -115,8 +99,13 @@ impl Watches {
     pub fn cancel(&mut self, node: NodeId, index: PartitionIndex, is_replaced: bool) {
         match self.fetchers.get(&node) {
             Some(fetcher) => fetcher.run_or_send(FetcherErrand::Cancel { index, is_replaced }),
-            None => self.local_reads.remove(&index).iter().for_each(|read| self.local.cancel(read)),
+            None => self.feeds.end(index),
         }
+    }
+
+    #[inline]
+    pub fn has_fetches_due(&self) -> bool {
+        self.fetchers.values().any(|of| of.runner.is_due.load(Ordering::Acquire))
     }
 
     /// Sends the fetches that are due.
@@ -129,63 +118,7 @@ impl Watches {
 
 impl Drop for Watches {
     fn drop(&mut self) {
-        self.local_reads.values().for_each(|read| self.local.cancel(read));
         self.fetchers.values().for_each(|fetcher| fetcher.run_or_send(FetcherErrand::Close));
-    }
-}
-
-struct LocalWatches {
-    shards: Box<dyn LocalShards>,
-    /// A copy of `Watches::local_reads`, without those that have found it locked.
-    reads: Mutex<BTreeMap<PartitionIndex, LocalRead>>,
-}
-
-#[derive(Clone, Copy)]
-struct LocalRead {
-    token: Token,
-    read: PartitionRead,
-    shard: ShardId,
-    partition: PartitionId,
-}
-
-impl LocalWatches {
-    fn submit(&self, of: &LocalRead) {
-        self.shards.submit_committed(of.shard, of.token, of.partition, read_op(of.read, true));
-    }
-
-    fn cancel(&self, of: &LocalRead) {
-        lock(&self.reads).remove(&of.read.index);
-        self.shards.submit(of.shard, of.token, of.partition, Op::Unwatch);
-    }
-
-    /// Returns `false` if the consumer has to read again itself.
-    fn read_again(&self, token: Token) -> bool {
-        let Ok(reads) = self.reads.try_lock() else { return false };
-        let read = reads.get(&PartitionIndex(token.0 as u32)).filter(|of| of.token == token);
-        read.inspect(|read| self.submit(read)).is_some()
-    }
-}
-
-struct Rereader {
-    local: Weak<LocalWatches>,
-    inbox: Arc<dyn Answers>,
-    reader: Arc<dyn InboxOwner>,
-}
-
-impl Answers for Rereader {
-    fn on_answer(&self, token: Token, answer: Answer) {
-        match answer {
-            Answer::Read(Ok(read)) if read.records.is_empty() && read.watching => {}
-            // A thread takes longer to wake up than the shard to read, so both begin now.
-            Answer::Readable if self.local.upgrade().is_none_or(|local| local.read_again(token)) => {
-                self.reader.on_answers();
-            }
-            answer => self.inbox.on_answer(token, answer),
-        }
-    }
-
-    fn on_end(&self) {
-        self.inbox.on_end();
     }
 }
 

@@ -183,7 +183,10 @@ impl Group {
         let member = Arc::clone(&self.member);
         let mut access = member.try_access()?;
         self.release_with(&mut access);
-        wait_on_for(&mut poll_fn(|cx| self.poll_with(cx, &mut access)), Duration::ZERO)
+        self.consumer.is_trying = true;
+        let outcome = wait_on_for(&mut poll_fn(|cx| self.poll_with(cx, &mut access)), Duration::ZERO);
+        self.consumer.is_trying = false;
+        outcome
     }
 
     /// Marks these records and all earlier ones of their partition as processed, by committing the offset that follows

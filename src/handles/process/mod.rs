@@ -216,6 +216,10 @@ impl LocalShards for Visitors {
     fn submit_committed(&self, shard: ShardId, token: Token, partition: PartitionId, op: Op) {
         self.0[usize::from(shard.0)].submit_committed(token, partition, op);
     }
+
+    fn repeat_committed(&self, shard: ShardId, token: Token, partition: PartitionId, op: Op) {
+        self.0[usize::from(shard.0)].repeat_committed(token, partition, op);
+    }
 }
 
 /// A client's connection that no longer blocks.

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use highwater_base::fork::Owner;
 use highwater_shards::reactor::passing::WorkFlag;
 use smallvec::SmallVec;
 
+use super::sender::Notices;
 use crate::coalescing::WaiterInterest;
 use crate::errands::TryCall;
 use crate::handle::{Error, GroupEntry, GroupMember, GroupOutcome, Pending, Result, wait_on, wait_on_for};
@@ -38,24 +39,7 @@ pub(super) struct BatchTicket {
     waiting: Mutex<BTreeMap<NonZeroU64, Waker>>,
     has_settled: WorkFlag,
     pub interest: WaiterInterest,
-    hold: Arc<Hold>,
-}
-
-/// Ends the coalescing of all partitions of a producer, when somebody begins to wait for any of its records.
-#[derive(Debug, Default)]
-pub(super) struct Hold {
-    pub is_on: AtomicBool,
-    pub release: OnceLock<Waker>,
-    /// Numbers the waiters of all batches, since a split moves a waiter to another one.
-    waiters: AtomicU64,
-}
-
-impl Hold {
-    fn on_wait(&self) {
-        if self.is_on.load(Ordering::SeqCst) && self.is_on.swap(false, Ordering::SeqCst) {
-            self.release.get().into_iter().for_each(Waker::wake_by_ref);
-        }
-    }
+    notices: Arc<Notices>,
 }
 
 /// The wakers of records that have ended. They are the program's code, so they run only after the producer is unlocked.
@@ -101,7 +85,7 @@ enum Fate {
 pub(super) type Runs = SmallVec<[(u32, RecordTicket); 3]>;
 
 impl BatchTicket {
-    pub fn new(partition: u32, hold: &Arc<Hold>) -> Arc<Self> {
+    pub fn new(partition: u32, notices: &Arc<Notices>) -> Arc<Self> {
         let (fate, waiting, has_settled, interest) = Default::default();
         Arc::new(Self {
             partition,
@@ -109,14 +93,14 @@ impl BatchTicket {
             waiting,
             has_settled,
             interest,
-            hold: Arc::clone(hold),
+            notices: Arc::clone(notices),
             owner: Owner::default(),
         })
     }
 
     /// Returns a new ticket for some records of this batch.
     pub fn for_part(&self) -> Arc<Self> {
-        Self::new(self.partition, &self.hold)
+        Self::new(self.partition, &self.notices)
     }
 
     /// Makes the ticket of an ended batch that of a new one.
@@ -163,9 +147,11 @@ impl BatchTicket {
         }
     }
 
-    fn on_wait(&self) {
+    /// Takes in an answer that has come. `may_sleep` says that the caller may not look again.
+    #[inline]
+    fn on_wait(&self, may_sleep: bool) {
         self.interest.on_poll();
-        self.hold.on_wait();
+        self.notices.on_wait(may_sleep);
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<NonZeroU64, Waker>> {
@@ -205,14 +191,12 @@ impl GroupOutcome<Placed> for BatchTicket {
             if let Some(outcome) = outcome {
                 return Poll::Ready(outcome);
             }
-            ticket.on_wait();
+            ticket.on_wait(true);
             let waker = cx.waker().clone();
             let mut waiting = ticket.waiting();
             // The batch may have ended before it could know of this waker.
             if ticket.fate.get().is_none() {
-                let next =
-                    || NonZeroU64::MIN.saturating_add(self.hold.waiters.fetch_add(1, Ordering::Relaxed));
-                let waiter = *member.waiter.get_or_insert_with(next);
+                let waiter = *member.waiter.get_or_insert_with(|| self.notices.next_waiter());
                 let _earlier = waiting.insert(waiter, waker);
                 ticket.unlock(waiting);
                 return Poll::Pending;
@@ -287,11 +271,11 @@ impl Delivery {
     /// records. It suits [a thread that polls](crate::Producer#a-thread-that-polls).
     pub fn try_recv(&self) -> Option<Result<Placed>> {
         let (ticket, outcome) = self.ticket.find(self.member.index);
-        if outcome.is_none() {
+        outcome.or_else(|| {
             let _call = TryCall::begin();
-            ticket.on_wait();
-        }
-        outcome
+            ticket.on_wait(false);
+            self.look()
+        })
     }
 
     /// Waits for all records of this one's batch, and returns an error of one. The parts of a split end in any order.
@@ -383,8 +367,8 @@ mod tests {
 
     #[test]
     fn a_waiter_follows_its_record_through_a_split_and_takes_no_waker_of_another() {
-        let (hold, mut woken) = (Arc::default(), Woken::default());
-        let [whole, first, second] = [(); 3].map(|()| BatchTicket::new(5, &hold));
+        let (notices, mut woken) = (Arc::default(), Woken::default());
+        let [whole, first, second] = [(); 3].map(|()| BatchTicket::new(5, &notices));
         let mut early = RecordTicket { batch: Arc::clone(&whole), index: 3 }.into_published();
         assert!(early.wait_for(Duration::ZERO).is_none());
         whole.split(vec![(0, first.at(0)), (2, second.at(0))], &mut woken);

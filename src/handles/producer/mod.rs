@@ -29,7 +29,7 @@ use super::record::Record;
 use crate::handle::{Error, Pending, Result};
 use delivery::RecordTicket;
 use send_queue::SendOptions;
-use sender::Sender;
+use sender::{Entry, Sender};
 
 /// Longest time that a batch waits for more records.
 const LINGER_MAX: Duration = Duration::from_secs(3600);
@@ -204,16 +204,18 @@ impl Producer {
     /// If the buffer is full, the record first waits for room, behind earlier ones of its partition.
     pub fn publish(&self, record: Record<'_>) -> Pending<Placed> {
         match self.0.0.push(&record) {
-            Ok(ticket) => ticket.into_published(),
-            Err(place) => Pending::new(async { place.turn().await?.into_delivery().await }),
+            Entry::Taken(ticket) => ticket.into_published(),
+            Entry::Waiting(place) => Pending::new(async { place.turn().await?.into_delivery().await }),
         }
     }
 
     /// Enqueues a record as soon as the buffer has room. Await the returned [`Delivery`] for the acknowledgement.
     pub fn enqueue(&self, record: Record<'_>) -> Pending<Delivery> {
         match self.0.0.push(&record) {
-            Ok(ticket) => ticket.into_enqueued(),
-            Err(place) => Pending::new(async { place.turn().await.map(RecordTicket::into_delivery) }),
+            Entry::Taken(ticket) => ticket.into_enqueued(),
+            Entry::Waiting(place) => {
+                Pending::new(async { place.turn().await.map(RecordTicket::into_delivery) })
+            }
         }
     }
 

@@ -1,5 +1,5 @@
 //! Copies of records whose thread must not wait, and has found the producer locked by a thread that has lost its core.
-//! The next holder of the lock moves them into their batches. This module does no I/O, and takes no lock.
+//! They go to the next holder of the lock as notices. This module does no I/O, and takes no lock.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,19 +8,20 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Buf as _, BufMut as _};
 use highwater_shards::reactor::passing::SpillQueue;
 
-use super::delivery::{BatchTicket, Hold, RecordTicket, Runs, Woken};
+use super::delivery::{BatchTicket, RecordTicket, Runs, Woken};
+use super::sender::Notices;
 use crate::record::Record;
 
 /// A producer asks for a reserve at this `try_` call, so that one which is hardly used has none.
 const CALLS_BEFORE_RESERVE: u64 = 64;
 /// That is room for about what a thread adds during another's time slice.
-const RESERVED_RECORDS: usize = 256;
+pub(super) const RESERVED_RECORDS: usize = 256;
 const RESERVED_BYTES: usize = 32 << 10;
 
 /// The side that threads use without the producer's lock.
+#[derive(Default)]
 pub(super) struct Overflow {
-    records: SpillQueue<Box<CopiedRecord>>,
-    /// The size of `records`.
+    /// The size of the copies that are in no batch yet.
     bytes: AtomicUsize,
     /// How much any record could add to the buffer when the lock was last free.
     room_bytes: AtomicUsize,
@@ -41,9 +42,9 @@ pub(super) struct CopiedRecord {
 }
 
 impl CopiedRecord {
-    fn blank(reserved_bytes: usize, hold: &Arc<Hold>) -> Box<Self> {
+    fn blank(reserved_bytes: usize, notices: &Arc<Notices>) -> Box<Self> {
         let fields = Vec::with_capacity(reserved_bytes);
-        let ticket = BatchTicket::new(0, hold);
+        let ticket = BatchTicket::new(0, notices);
         Box::new(Self { ticket, partition: None, timestamp_ms: None, fields, reserved_bytes })
     }
 
@@ -77,20 +78,9 @@ impl CopiedRecord {
 }
 
 impl Overflow {
-    pub fn new() -> Self {
-        let records = SpillQueue::new(RESERVED_RECORDS);
-        Self {
-            records,
-            bytes: 0.into(),
-            room_bytes: 0.into(),
-            blanks: OnceLock::new(),
-            wanted_bytes: 0.into(),
-        }
-    }
-
     /// Makes the reserve, if it is asked for. The engine's threads do this, because a `try_` call must not allocate.
     #[inline]
-    pub fn supply(&self, hold: &Arc<Hold>) {
+    pub fn supply(&self, notices: &Arc<Notices>) {
         if self.wanted_bytes.load(Ordering::Relaxed) == 0 {
             return;
         }
@@ -98,14 +88,9 @@ impl Overflow {
         if let Some(count) = (2 * RESERVED_BYTES).checked_div(bytes).map(|count| count.min(RESERVED_RECORDS))
         {
             let blanks = SpillQueue::new(count);
-            (0..count).for_each(|_| blanks.push(CopiedRecord::blank(bytes, hold)));
+            (0..count).for_each(|_| blanks.push(CopiedRecord::blank(bytes, notices)));
             assert!(self.blanks.set(blanks.into()).is_ok(), "a reserve is asked for once");
         }
-    }
-
-    #[cfg(test)]
-    pub fn has_reserve(&self) -> bool {
-        self.blanks.get().is_some()
     }
 
     /// Whether the buffer can take one more record, which may exceed it.
@@ -118,24 +103,12 @@ impl Overflow {
         self.room_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    pub fn push(&self, record: &Record<'_>, hold: &Arc<Hold>) -> RecordTicket {
+    pub fn copy(&self, record: &Record<'_>, notices: &Arc<Notices>) -> (RecordTicket, Box<CopiedRecord>) {
         let blank = self.blanks.get().and_then(|blanks| blanks.pop());
-        let mut copy = blank.unwrap_or_else(|| CopiedRecord::blank(0, hold));
+        let mut copy = blank.unwrap_or_else(|| CopiedRecord::blank(0, notices));
         copy.fill(record);
-        let ticket = copy.ticket.at(0);
         self.bytes.fetch_add(record.bytes(), Ordering::Relaxed);
-        self.records.push(copy);
-        ticket
-    }
-
-    #[inline]
-    pub fn is_empty(&self) -> bool {
-        self.records.is_empty()
-    }
-
-    /// Takes the oldest record, which counts until [`Self::on_moved`]. The caller has the producer's lock.
-    pub fn pop(&self) -> Option<Box<CopiedRecord>> {
-        self.records.pop()
+        (copy.ticket.at(0), copy)
     }
 
     /// Notes that the buffer has taken `bytes` over, which leaves `room_bytes` there.
@@ -154,9 +127,9 @@ pub(super) struct OverflowReserve {
 }
 
 impl OverflowReserve {
-    /// Notes a `try_` call for a record of `bytes`.
+    /// Notes a `try_` call for a record of `bytes`. Returns whether the reserve waits for [`Overflow::supply`].
     #[inline]
-    pub fn on_call(&mut self, overflow: &Overflow, bytes: usize) {
+    pub fn on_call(&mut self, overflow: &Overflow, bytes: usize) -> bool {
         self.calls += 1;
         if self.calls == CALLS_BEFORE_RESERVE {
             self.used.reserve(RESERVED_RECORDS);
@@ -164,6 +137,7 @@ impl OverflowReserve {
         } else if !self.used.is_empty() {
             self.renew_oldest(overflow);
         }
+        overflow.wanted_bytes.load(Ordering::Relaxed) > 0
     }
 
     #[cold]

@@ -167,7 +167,7 @@ impl CatchUpReader {
     pub fn poll(&mut self, waker: &Waker, ends: &[u64]) -> Option<CatchUpRead> {
         self.signal.0.register(waker);
         loop {
-            let (token, answer) = self.inbox.next()?;
+            let (token, answer, _) = self.inbox.next()?;
             let partition = token.0 as u32;
             let (&ReadState::Reading(offset), Answer::Read(read)) = (&self.reads(partition).state, answer)
             else {

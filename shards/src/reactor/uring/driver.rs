@@ -229,7 +229,6 @@ impl<M: Machine> ShardDriver<M> {
         self.links.on_time(&mut self.ring, now);
         self.files.wants_pipes = self.links.pipes.are_wanted(now);
         for round in 0..ROUNDS {
-            // A reader in this process asks for its records as soon as it is told of them.
             if round == 0 || self.mail_router.has_outside_mail() {
                 self.feed(now);
             }
@@ -240,6 +239,11 @@ impl<M: Machine> ShardDriver<M> {
             self.files.set_urgent_until(self.machine.hurried_until());
             while let Some(output) = self.machine.poll_output() {
                 self.carry_out(output);
+                // A reader in this process gets its records before the journal's work is looked at.
+                while let Some(read) = self.mail_router.next_repeat() {
+                    self.turns.work.mail += 1;
+                    self.machine.handle(now, Input::Mail(read));
+                }
             }
             self.links.flush(&mut self.ring, now);
             self.send_migrating_clients(now);

@@ -170,6 +170,11 @@ impl<F: Front> MailRouter<F> {
         });
     }
 
+    #[inline]
+    pub fn next_repeat(&mut self) -> Option<ShardMail> {
+        self.gate_receiver.next_repeat()
+    }
+
     pub fn has_outside_mail(&self) -> bool {
         !self.gate_receiver.is_empty()
     }

@@ -44,6 +44,8 @@ const THRESHOLD_MIN: u16 = 4;
 /// requirement, up to this value.
 const THRESHOLD_MAX: u16 = 1024;
 
+const LOOKS_PER_CLOCK_READ: usize = 16;
+
 /// The thread counts as preempted if two consecutive clock readings are further apart than this.
 const PREEMPTION_GAP: Duration = Duration::from_micros(200);
 
@@ -109,7 +111,8 @@ impl Spinner {
         let start = clock();
         let mut last = start;
         loop {
-            if found() {
+            // Reading the clock takes longer than a look.
+            if (0..LOOKS_PER_CLOCK_READ).any(|_| found()) {
                 self.found += 1;
                 self.threshold = (self.threshold / 4 * 3).max(THRESHOLD_MIN);
                 self.credit = self.threshold;

@@ -21,7 +21,8 @@ use highwater_shards::time::Instant;
 use self::growth::{GROWTH_MAX, Growth};
 use self::open_batch::{Batch, Body, Change, Filling, OpenBatch};
 pub(super) use self::open_batch::{Rework, Reworked};
-use super::delivery::{BatchTicket, Delivery, Hold, RecordTicket, Woken};
+use super::delivery::{BatchTicket, Delivery, RecordTicket, Woken};
+use super::sender::Notices;
 use super::spares::Spares;
 use crate::coalescing::{COMMIT_LATENCY_MIN, CoalescingWindow};
 use crate::handle::{Error, ErrorKind, Outcome, Reason};
@@ -160,7 +161,7 @@ pub(super) struct PartitionSendQueue {
     pub rework: Option<Rework>,
     /// Whether a lack of descriptors explains a leader that cannot be reached.
     pub lacks_descriptors: bool,
-    hold: Arc<Hold>,
+    notices: Arc<Notices>,
     /// How much of the producer's buffer this partition takes.
     buffered_bytes: usize,
     pub ended: EndedRecords,
@@ -179,7 +180,7 @@ pub(super) struct EndedRecords {
 }
 
 impl PartitionSendQueue {
-    pub fn new(topic: &Arc<str>, index: u32, options: SendOptions, hold: &Arc<Hold>) -> Self {
+    pub fn new(topic: &Arc<str>, index: u32, options: SendOptions, notices: &Arc<Notices>) -> Self {
         Self {
             topic: Arc::clone(topic),
             index,
@@ -208,7 +209,7 @@ impl PartitionSendQueue {
             newest_bytes: 0,
             rework: None,
             lacks_descriptors: false,
-            hold: Arc::clone(hold),
+            notices: Arc::clone(notices),
             buffered_bytes: 0,
             ended: EndedRecords::default(),
         }
@@ -313,8 +314,10 @@ impl PartitionSendQueue {
     #[inline(never)]
     fn begin_batch(&mut self, now: Instant, writer: BatchWriter, spares: &mut Spares) {
         let SendOptions { timeout, linger, .. } = self.options;
+        self.ended.spent.reserve(1);
+        self.sealed.reserve(1);
         self.open.push_back(OpenBatch {
-            batch: Batch::new(spares.ticket(self.index, &self.hold), Instant::ZERO),
+            batch: Batch::new(spares.ticket(self.index, &self.notices), Instant::ZERO),
             body: Body::Filling(Filling::new(writer, now + linger + timeout / 32)),
         });
         self.lingers_until = (!linger.is_zero()).then(|| now + linger);
@@ -347,18 +350,23 @@ impl PartitionSendQueue {
         self.open.is_empty() && self.sealed.is_empty()
     }
 
+    /// Whether the next answer may let a batch go.
+    pub fn has_unsent(&self) -> bool {
+        !self.open.is_empty() || self.sealed.iter().any(|of| !matches!(of.stage, Stage::InFlight(..)))
+    }
+
     #[inline]
     pub fn is_stalled(&self, now: Instant) -> bool {
         self.is_offline || (!self.sealed.is_empty() && self.moved_at + STALLED_AFTER <= now)
     }
 
-    /// Returns whether the next batch waits for further records. If so, the [`Hold`] is released when somebody begins to wait
+    /// Returns whether the next batch waits for further records. If so, the hold ends when somebody begins to wait
     /// for any batch, since the caller has then refilled its window. Else a window would split into five small batches.
     pub fn holds(&self, now: Instant) -> bool {
         if self.coalesces_until(now).is_none() {
             return false;
         }
-        self.hold.is_on.store(true, Ordering::SeqCst);
+        self.notices.is_holding.store(true, Ordering::SeqCst);
         let unanswered = self.sealed.iter().filter(|of| of.stage != Stage::Acknowledged);
         let mut batches = unanswered.map(|of| &of.batch).chain(self.open.iter().map(|of| &of.batch));
         batches.all(|of| !of.ticket.interest.is_awaited())

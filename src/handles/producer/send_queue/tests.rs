@@ -170,15 +170,13 @@ fn a_caller_refills_its_window_in_one_batch_while_others_are_in_flight() {
     assert!(first.wait_for(Duration::ZERO).is_none());
     rig.pass(Duration::from_micros(200));
     rig.ack(2, 1);
-    let (released, releases) = std::sync::mpsc::channel();
-    rig.queue.hold.release.set(crate::coalescing::waker(move || released.send(()).unwrap())).unwrap();
     for _ in 0..3 {
         rig.push();
         assert!(rig.queue.holds(rig.now));
     }
     assert_eq!(rig.queue.poll_timeout(rig.now), Some(rig.now + Duration::from_micros(200)));
     assert!(second.wait_for(Duration::ZERO).is_none());
-    assert_eq!(releases.try_iter().count(), 1);
+    assert!(!rig.queue.notices.is_holding.load(Ordering::SeqCst));
     assert!(!rig.queue.holds(rig.now));
     assert_eq!(rig.sent(), [(0, 3, 3)]);
 }
@@ -190,13 +188,11 @@ fn a_wait_for_a_record_of_another_partition_ends_the_hold() {
     assert!(first.wait_for(Duration::ZERO).is_none());
     rig.pass(Duration::from_micros(200));
     rig.ack(2, 1);
-    let (released, releases) = std::sync::mpsc::channel();
-    rig.queue.hold.release.set(crate::coalescing::waker(move || released.send(()).unwrap())).unwrap();
     rig.push();
     assert!(rig.queue.holds(rig.now));
-    let mut other = PartitionSendQueue::new(&"t".into(), 4, SendOptions::default(), &rig.queue.hold);
+    let mut other = PartitionSendQueue::new(&"t".into(), 4, SendOptions::default(), &rig.queue.notices);
     assert!(push(&mut other, &Record::new("x"), rig.now).0.wait_for(Duration::ZERO).is_none());
-    assert_eq!(releases.try_iter().count(), 1);
+    assert!(!rig.queue.notices.is_holding.load(Ordering::SeqCst));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::errands::TryCall;
 use crate::handle::Error;
 use crate::lock::{lock_soon, try_lock};
 use crate::producer::delivery::{Delivery, RecordTicket};
-use crate::producer::send_queue::{Draft, PublishCall};
+use crate::producer::send_queue::Draft;
 use crate::record::{Headers, Record};
 
 /// Room for one record in its batch; see [`Producer::try_claim`](crate::Producer::try_claim).
@@ -47,10 +47,9 @@ impl<'a> Claim<'a> {
         let bytes = record.bytes() - record.value.map_or(0, <[u8]>::len) + len;
         let state = if sender.is_inherited() { None } else { lock_soon(&sender.state) };
         let lend = |state: &mut State| {
-            let call = PublishCall { bytes, ..sender.call(state, &record) };
-            let index = sender.partition_of(state, &call);
-            state.overflow_reserve.on_call(&sender.overflow, bytes);
-            (state.failures.is_stopping() || sender.may_enter(state, index, bytes)).then(|| {
+            let (call, index) = sender.route(state, &record, bytes);
+            sender.on_try_call(state, bytes);
+            sender.may_enter(state, index, bytes).then(|| {
                 let queue = state.queues.get_mut(index as usize);
                 (queue.map(|(queue, _)| queue.lend(&call, &mut state.spares)), call.wall_ms)
             })
@@ -82,33 +81,34 @@ impl<'a> Claim<'a> {
         }
         let ticket = match lock_soon(&sender.state) {
             Some(state) => sender.with_locked(state, |state| self.add(state)),
-            None => sender.leave_record(&self.whole_record()),
+            None => {
+                let mut draft = self.draft.take().expect("there is one commit");
+                let ticket = sender.leave_record(&self.whole_record(&mut draft));
+                self.draft = Some(draft);
+                ticket
+            }
         };
         ticket.into_delivery()
     }
 
-    fn whole_record(&mut self) -> Record<'_> {
-        let value = self.draft.as_mut().map(|draft| &draft.writer().buffer()[self.value.clone()]);
+    fn whole_record<'b>(&'b self, draft: &'b mut Draft) -> Record<'b> {
+        let value = Some(&draft.writer().buffer()[self.value.clone()]);
         Record { value, headers: Headers::Borrowed(&self.record.headers), ..self.record }
     }
 
     fn add(&mut self, state: &mut State) -> RecordTicket {
         let sender = self.sender;
-        let is_bad = sender.is_bad(state, &self.whole_record());
-        let call =
-            PublishCall { bytes: self.record.bytes() + self.value.len(), ..sender.call(state, &self.record) };
-        let index = sender.partition_of(state, &call) as usize;
-        if !is_bad
-            && !state.failures.is_stopping()
-            && state.ended.is_none()
-            && let Some((queue, _)) = state.queues.get_mut(index)
+        let mut draft = self.draft.take().expect("there is one commit");
+        let (call, index) = sender.route(state, &self.record, self.record.bytes() + self.value.len());
+        if !state.failures.is_stopping() && sender.is_acceptable(state, index, &self.whole_record(&mut draft))
         {
-            match queue.adopt(&call, self.draft.take().expect("there is one commit"), &mut state.spares) {
-                Ok(added) => return sender.on_added(state, index, &call, added),
-                Err(draft) => self.draft = Some(draft),
+            match state.queues[index as usize].0.adopt(&call, draft, &mut state.spares) {
+                Ok(added) => return sender.on_added(state, index as usize, &call, added),
+                Err(unfit) => draft = unfit,
             }
         }
-        let ticket = sender.accept(state, &self.whole_record());
+        let ticket = sender.accept(state, &self.whole_record(&mut draft));
+        self.draft = Some(draft);
         self.give_back(state);
         ticket
     }

@@ -1,8 +1,10 @@
+use std::time::Duration;
+
 use highwater::config::Profile;
 use highwater::{Config, Engine, Topic};
 
 use super::*;
-use crate::{Producer, Remote, Start};
+use crate::{Producer, Record, Remote, Start};
 
 /// Runs `test` with a producer whose batches leave only at a flush.
 fn with_producer(name: &str, test: impl FnOnce(&Remote, &Producer, &Sender)) {
@@ -18,11 +20,8 @@ fn with_producer(name: &str, test: impl FnOnce(&Remote, &Producer, &Sender)) {
 
 /// Does to the overflow what many `try_` calls and an answer would.
 fn fill_reserve(sender: &Sender) {
-    sender.with(|state| (0..256).for_each(|_| state.overflow_reserve.on_call(&sender.overflow, 60)));
-    Notifier(sender.this.clone()).send(Notice::Due(Due::Spares));
-    while !sender.overflow.has_reserve() {
-        std::thread::yield_now();
-    }
+    sender.with(|state| (0..256).for_each(|_| sender.on_try_call(state, 60)));
+    sender.overflow.supply(&sender.notices);
 }
 
 #[test]
@@ -115,12 +114,12 @@ fn a_pause_of_one_partition_puts_off_the_timeouts_of_the_others() {
         let (now, day) = (sender.env.now(), Duration::from_secs(24 * 3600));
         sender.with(|state| {
             state.queues[0].0.on_pause(now, now + day);
-            sender.work(state, 0);
+            sender.work(state, 0, now);
             state.queues[1].0.on_timeout(now + day, "it is paused");
             assert!(!state.queues[1].0.is_idle());
             state.queues[1].0.on_timeout(now + 2 * day, "the pause is over");
             assert!(state.queues[1].0.is_idle());
-            sender.work(state, 1);
+            sender.work(state, 1, now);
         });
     });
 }
