@@ -176,3 +176,87 @@ impl Answers for Feeder {
         self.inbox.on_end();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use highwater_shards::batch::{BatchWriter, Compression};
+    use highwater_shards::ids::TopicId;
+
+    use super::*;
+
+    const TOKEN: Token = Token(7 << 32);
+
+    /// Stands for the shard and the consumer, and says what each gets.
+    struct Notes(mpsc::Sender<String>);
+
+    impl LocalShards for Notes {
+        fn submit(&self, _: ShardId, _: Token, _: PartitionId, op: Op) {
+            let Op::Committed(op) = op else { return self.0.send("unwatch".into()).unwrap_or_default() };
+            let Op::Read { offset, .. } = *op else { unreachable!("a feed only reads") };
+            self.0.send(format!("read {offset}")).unwrap();
+        }
+    }
+
+    impl Answers for Notes {
+        fn on_answer(&self, _: Token, answer: Answer) {
+            self.0.send(if feeds_on(&answer) { "records" } else { "end" }.into()).unwrap();
+        }
+
+        fn on_end(&self) {}
+    }
+
+    impl InboxOwner for Notes {
+        fn on_answers(&self) {}
+    }
+
+    /// Begins a feed with room for two reads. Returns it with a function that commits the record at an offset.
+    fn feed(bytes_max: u32, credit: &Credit) -> (Feeds, impl Fn(u64) -> Vec<String> + use<>) {
+        let (notes, noted) = mpsc::channel();
+        let shared = Arc::new(SharedFeeds { shards: Box::new(Notes(notes.clone())), all: Mutex::default() });
+        let consumer = Arc::new(Notes(notes));
+        let feeder = Feeder { shared: Arc::downgrade(&shared), inbox: consumer.clone(), reader: consumer };
+        let (mut feeds, index) = (Feeds { shared, begun: BTreeMap::new() }, PartitionIndex(0));
+        let read = PartitionRead { index, current_epoch: None, offset: Offset(0), bytes_max };
+        feeds.begin((ShardId(0), PartitionId { topic: TopicId(1), index }), TOKEN, read, (credit, 2));
+        assert_eq!(Vec::from_iter(noted.try_iter()), ["read 0"]);
+        let commit = move |offset: u64| {
+            feeder.on_answer(TOKEN, Answer::Readable);
+            let mut notes = Vec::from_iter(noted.try_iter());
+            if notes.last().is_some_and(|note| note.starts_with("read")) {
+                let mut writer = BatchWriter::default();
+                writer.push(0, None, None, &[]);
+                let mut batch = writer.finish_with(Compression::None, None).to_vec();
+                batch[..8].copy_from_slice(&offset.to_be_bytes());
+                let read = ReadOut { records: vec![batch.into()], watching: true, ..ReadOut::default() };
+                feeder.on_answer(TOKEN, Answer::Read(Ok(read)));
+                notes.extend(noted.try_iter());
+            }
+            notes
+        };
+        (feeds, commit)
+    }
+
+    #[test]
+    fn a_feed_goes_on_for_as_long_as_the_consumer_gives_credit() {
+        let credit = Credit::default();
+        let (_feeds, commit) = feed(1000, &credit);
+        for offset in 0..5 {
+            assert_eq!(commit(offset), [format!("read {offset}"), "records".into()]);
+            credit.give();
+        }
+        assert_eq!(commit(5), ["read 5", "records"]);
+        assert_eq!(commit(6), ["read 6", "records", "unwatch", "end"]);
+        assert_eq!(commit(7), ["end"]);
+    }
+
+    #[test]
+    fn a_feed_ends_when_its_bytes_are_used_up_and_at_a_seek() {
+        let (_feeds, commit) = feed(10, &Credit::default());
+        assert_eq!(commit(0), ["read 0", "records", "unwatch", "end"]);
+        let (mut feeds, commit) = feed(1000, &Credit::default());
+        feeds.end(PartitionIndex(0));
+        assert_eq!(commit(0), ["unwatch", "end"]);
+    }
+}

@@ -91,6 +91,11 @@ impl Notices {
         }
     }
 
+    #[cfg(test)]
+    pub(super) fn has_left_answer(&self) -> bool {
+        self.is_polled.load(Ordering::Relaxed) && !self.queue.is_empty()
+    }
+
     pub fn next_waiter(&self) -> NonZeroU64 {
         NonZeroU64::MIN.saturating_add(self.waiters.fetch_add(1, Ordering::Relaxed))
     }

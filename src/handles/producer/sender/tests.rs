@@ -123,3 +123,27 @@ fn a_pause_of_one_partition_puts_off_the_timeouts_of_the_others() {
         });
     });
 }
+
+#[test]
+fn an_answer_that_is_left_for_a_poll_reaches_a_waiter_and_a_later_batch() {
+    with_producer("left", |remote, _, _| {
+        let producer = remote.producer("t").never_hold().open().unwrap();
+        let record = || Record::new("x").partition(0);
+        let leave_answer = || {
+            let delivery = producer.try_enqueue(record()).unwrap();
+            while !producer.0.0.notices.has_left_answer() {
+                assert!(delivery.look().is_none(), "nobody has taken the answer in");
+                std::thread::yield_now();
+            }
+            delivery
+        };
+        producer.publish(record()).wait().unwrap();
+        assert_eq!(leave_answer().wait().unwrap().offset, 1);
+        assert_eq!(leave_answer().try_recv().unwrap().unwrap().offset, 2);
+        let last =
+            [(); 20].map(|()| producer.try_enqueue(record()).unwrap()).into_iter().next_back().unwrap();
+        let mut consumer = remote.consumer("t").partitions(&[0]).from(Start::Offset(3)).open().unwrap();
+        while consumer.next().wait().unwrap().iter().all(|record| record.offset() < 22) {}
+        assert_eq!(last.wait().unwrap().offset, 22);
+    });
+}
