@@ -454,6 +454,8 @@ pub fn produce_with(args: &BenchProduceArgs, mode: RunMode, extras: &ProduceExtr
     let mut outcome = collect(&seen, &roles, &plan, consume_target.as_deref(), &mut probe, files)?;
     let _open: Vec<_> =
         threads.into_iter().map(|thread| thread.join().expect("a worker thread panicked")).collect();
+    let unchecked = || source.audit.as_ref()?.why_unchecked().map(Into::into);
+    outcome.failure = outcome.failure.take().or_else(unchecked);
     // A step has no time for these round trips, and its audit says more.
     let growth = steering.is_none().then(|| watch_growth(&directory, &leaders, &ends_before, &outcome));
     let (growth, idle) = growth.flatten().unzip();

@@ -11,6 +11,10 @@ use super::stamp::Stamper;
 use crate::load::BatchArrival;
 use crate::results::RecordFaults;
 
+const BEHIND: &str = "a reader has not reached the end of its log in time, so not all records were checked: lower the \
+    rate, lift the consumers' quota, or raise --drain";
+const COMPRESSED: &str = "the topic compresses its records, so the readers cannot check them: use a topic without `compression.type`";
+
 /// Record numbers, as sorted ranges that do not touch. Without faults there is only one.
 #[derive(Default)]
 struct NumberSet(Vec<Range<u64>>);
@@ -54,6 +58,9 @@ struct Received {
     by_producer: BTreeMap<u16, NumberSet>,
     next_offset: i64,
     latest_due_ns: u64,
+    /// How far records were acknowledged when the last answer came, if that reached the end of the log.
+    at_end_since: Option<i64>,
+    has_met_compression: bool,
     /// `lost` stays 0 here.
     faults: RecordFaults,
 }
@@ -124,11 +131,14 @@ impl PartitionAudit {
     ) -> u64 {
         let mut received = lock(&self.readers[reader]);
         received.next_offset = batch.last_offset.saturating_add(1);
-        let fresh = batch.records.saturating_sub(skipped);
+        // The count itself may be damaged.
+        let offsets = batch.last_offset.abs_diff(batch.base_offset).saturating_add(1);
+        let fresh = batch.records.min(offsets).saturating_sub(skipped);
         if !batch.has_its_checksum() {
             received.faults.damaged += fresh;
             return fresh;
         }
+        received.has_met_compression |= batch.is_compressed();
         let near_ns = received.latest_due_ns;
         let mut intact = 0;
         let mut open: Option<NumberRun> = None;
@@ -162,6 +172,22 @@ impl PartitionAudit {
         fresh
     }
 
+    /// Notes whether the answer that a reader has just taken in has brought it to the end of the log.
+    pub fn on_answer(&self, reader: usize, is_at_end: bool) {
+        lock(&self.readers[reader]).at_end_since = is_at_end.then(|| lock(&self.acknowledged).end_offset);
+    }
+
+    fn why_unchecked(&self) -> Option<&'static str> {
+        self.readers.iter().find_map(|reader| {
+            let (received, acknowledged) = (lock(reader), lock(&self.acknowledged));
+            if received.has_met_compression && received.missing(&acknowledged) > 0 {
+                return Some(COMPRESSED);
+            }
+            let is_behind = received.at_end_since != Some(acknowledged.end_offset);
+            (is_behind && !received.is_complete(&acknowledged)).then_some(BEHIND)
+        })
+    }
+
     /// Returns whether a reader has passed all that is acknowledged so far.
     pub fn is_read_by(&self, reader: usize) -> bool {
         lock(&self.readers[reader]).is_complete(&lock(&self.acknowledged))
@@ -171,7 +197,8 @@ impl PartitionAudit {
     fn faults(&self, has_waited: bool) -> RecordFaults {
         let each = self.readers.iter().map(|reader| {
             let (received, acknowledged) = (lock(reader), lock(&self.acknowledged));
-            let is_final = has_waited || received.is_complete(&acknowledged);
+            let is_final =
+                has_waited || (received.is_complete(&acknowledged) && !received.has_met_compression);
             RecordFaults {
                 lost: if is_final { received.missing(&acknowledged) } else { 0 },
                 ..received.faults
@@ -195,6 +222,11 @@ impl RunAudit {
 
     pub fn of(&self, partition: i32) -> &PartitionAudit {
         &self.0[&partition]
+    }
+
+    /// Says why records that a reader lacks may be in the log all the same.
+    pub fn why_unchecked(&self) -> Option<&'static str> {
+        self.0.values().find_map(PartitionAudit::why_unchecked)
     }
 
     /// Unless the run `has_waited` for its readers, what they have not reached does not count as lost.
@@ -259,6 +291,21 @@ mod tests {
     fn a_reader_that_was_stopped_early_proves_no_loss() {
         assert_eq!(faults(&[&[0, 1]], |_| (), false), [0; 4]);
         assert_eq!(faults(&[&[0, 1, 1, 3, 4, 5]], |_| (), false), [1, 1, 0, 0]);
+    }
+
+    #[test]
+    fn only_a_reader_at_the_end_of_its_log_proves_a_loss() {
+        let audit = RunAudit::new(1, [0], 1);
+        audit.of(0).on_answer(0, true);
+        audit.of(0).on_acknowledged(3, 0..6, 0);
+        assert_eq!(audit.why_unchecked(), Some(BEHIND));
+        audit.of(0).on_answer(0, true);
+        assert_eq!((audit.why_unchecked(), audit.faults(true).lost), (None, 6));
+    }
+
+    #[test]
+    fn a_damaged_count_of_records_is_not_believed() {
+        assert_eq!(faults(&[&[0, 1, 2, 3, 4, 5]], |bytes| bytes[57] = 0x7f, true), [0, 0, 0, 6]);
     }
 
     #[test]

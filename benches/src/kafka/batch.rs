@@ -136,10 +136,13 @@ impl<'a> FetchedBatch<'a> {
         u32::from_be_bytes(field(self.bytes, CRC_AT)) == crc32_iscsi(&self.bytes[ATTRIBUTES_AT..])
     }
 
+    pub fn is_compressed(&self) -> bool {
+        u16::from_be_bytes(field(self.bytes, ATTRIBUTES_AT)) & 0b111 != 0
+    }
+
     /// Returns the records up to the first that does not parse. A compressed batch gives none.
     pub fn records(&self) -> impl Iterator<Item = FetchedRecord<'a>> + use<'a> {
-        let is_plain = u16::from_be_bytes(field(self.bytes, ATTRIBUTES_AT)) & 0b111 == 0;
-        let mut rest = if is_plain { &self.bytes[HEADER_BYTES..] } else { &[] };
+        let mut rest = if self.is_compressed() { &[] } else { &self.bytes[HEADER_BYTES..] };
         std::iter::from_fn(move || {
             let mut record = take_bytes(&mut rest)??.get(1..)?;
             take_varint(&mut record)?;

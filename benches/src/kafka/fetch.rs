@@ -136,7 +136,8 @@ impl FetchWire {
             for _ in 0..cursor.array(26)? {
                 let partition = cursor.i32()?;
                 let code = cursor.i16()?;
-                cursor.take(if version >= 5 { 24 } else { 16 })?;
+                let high_watermark = cursor.i64()?;
+                cursor.take(if version >= 5 { 16 } else { 8 })?;
                 let aborted = cursor.array(16)?;
                 cursor.take(aborted * 16)?;
                 if version >= 11 {
@@ -150,6 +151,9 @@ impl FetchWire {
                 }
                 let position = self.positions.iter_mut().find(|position| position.partition == partition)?;
                 let (some_records, some_bytes) = advance(position, log, &self.spec, arrivals);
+                if let Some((audit, reader)) = &self.spec.audit {
+                    audit.of(partition).on_answer(*reader, position.next_offset >= high_watermark);
+                }
                 records += some_records;
                 bytes += some_bytes;
             }
