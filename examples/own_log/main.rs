@@ -6,12 +6,14 @@
 //! own_log 1 data/1 127.0.0.1:7001 127.0.0.1:7110 127.0.0.1:7110,127.0.0.1:7120,127.0.0.1:7130
 //! ```
 //!
-//! Clients send lines to the first address: `append PARTITION TEXT`, `read PARTITION OFFSET` or `status PARTITION`.
+//! Clients send lines to the first address: `append PARTITION TEXT`, `read PARTITION OFFSET`, `status PARTITION` or
+//! `accept_loss PARTITION`.
 
 mod file_log;
 
 use std::error::Error;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use highwater::Outcome;
 use highwater::config::NodeId;
@@ -19,12 +21,16 @@ use highwater::replication::{Coordinator, CoordinatorConfig};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{LocalSet, spawn_local};
+use tokio::time::{sleep, timeout};
 
 use self::file_log::FileLog;
 
 const USAGE: &str =
     "usage: SECRET=... own_log ID FOLDER CLIENT_ADDRESS CLUSTER_ADDRESS SEED,SEED,SEED [quic]";
 const LINE_BYTES_MAX: u64 = 1 << 20;
+/// A read that finds no entry for so long answers with none, since its client may have left.
+const READ_WAIT_MAX: Duration = Duration::from_secs(10);
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -42,15 +48,23 @@ async fn run(args: Vec<String>) -> Result<(), Box<dyn Error>> {
     let node =
         Coordinator::start(config, move |partition| FileLog::open(folder.join(format!("{partition}.log"))))
             .await?;
+    spawn_local(listen(node.clone(), TcpListener::bind(clients).await?));
     while let Err(error) = node.ensure_partitions(0..8, 3).await {
         if !error.is_retriable() {
             return Err(error.into());
         }
         eprintln!("{error}");
     }
-    let listener = TcpListener::bind(clients).await?;
+    std::future::pending().await
+}
+
+async fn listen(node: Coordinator<FileLog>, listener: TcpListener) {
     loop {
-        spawn_local(serve(node.clone(), listener.accept().await?.0));
+        match listener.accept().await {
+            Ok((client, _)) => drop(spawn_local(serve(node.clone(), client))),
+            // Descriptors come free as other clients leave.
+            Err(_) => sleep(ACCEPT_RETRY).await,
+        }
     }
 }
 
@@ -77,15 +91,17 @@ async fn answer(node: &Coordinator<FileLog>, line: &str) -> highwater::Result<St
             Ok(format!("ok {}", node.append(number(partition)?, vec![text.to_owned().into()]).await?))
         }
         ["read", partition, offset] => {
-            let entries = node.read(number(partition)?, number(offset)?, 1 << 16).await?;
+            let read = timeout(READ_WAIT_MAX, node.read(number(partition)?, number(offset)?, 1 << 16));
+            let entries = read.await.unwrap_or(Ok(Vec::new()))?;
             Ok(format!(
                 "ok {:?}",
                 Vec::from_iter(entries.iter().map(|entry| String::from_utf8_lossy(&entry.payload)))
             ))
         }
         ["status", partition] => Ok(format!("ok {:?}", node.status(number(partition)?))),
+        ["accept_loss", partition] => node.accept_loss(number(partition)?).map(|()| "ok".into()),
         _ => Err(highwater::Error::other(
-            "send `append PARTITION TEXT`, `read PARTITION OFFSET` or `status PARTITION`",
+            "send `append PARTITION TEXT`, `read PARTITION OFFSET`, `status PARTITION` or `accept_loss PARTITION`",
         )),
     }
 }

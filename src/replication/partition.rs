@@ -180,11 +180,7 @@ impl<L> ManagedReplica<L> {
     }
 
     async fn watch<T>(&self, call: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let mut call = std::pin::pin!(call);
-        let mut call = std::future::poll_fn(|cx| {
-            let panicked = |_| Poll::Ready(Err(io::Error::other("one of its methods has panicked")));
-            catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(cx))).unwrap_or_else(panicked)
-        });
+        let mut call = std::pin::pin!(unless_panicked(call));
         let outcome = match tokio::time::timeout(self.hangs_after, &mut call).await {
             Ok(outcome) => outcome,
             Err(_) => {
@@ -304,4 +300,14 @@ impl<L: Log> LogGuard<'_, L> {
         }
         Ok(low)
     }
+}
+
+/// Turns a panic of the program's log into its error.
+pub(crate) async fn unless_panicked<T>(call: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let mut call = std::pin::pin!(call);
+    let panicked = |_| Poll::Ready(Err(io::Error::other("one of its methods has panicked")));
+    std::future::poll_fn(|cx| {
+        catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(cx))).unwrap_or_else(panicked)
+    })
+    .await
 }

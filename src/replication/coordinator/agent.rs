@@ -24,7 +24,7 @@ use super::state::{ClusterState, Command, LogEnd, PartitionRecord};
 use crate::appends::led_elsewhere;
 use crate::log::{Entry, Log};
 use crate::manager::Manager;
-use crate::partition::ManagedReplica;
+use crate::partition::{ManagedReplica, unless_panicked};
 use crate::replica_state::Fault;
 
 /// One command for each of so many fits into the queue of a Raft store.
@@ -188,7 +188,7 @@ impl<L: Log, N: Network> Agent<L, N> {
     async fn host(self: Rc<Self>, id: u64, open_log: Rc<impl AsyncFn(u64) -> io::Result<L>>) {
         let mut pause = Duration::ZERO;
         loop {
-            match open_log(id).await {
+            match unless_panicked(async { open_log(id).await }).await {
                 Ok(log) => {
                     let opened = Instant::now();
                     self.run_until_failure(id, log).await;
@@ -275,18 +275,14 @@ impl<L: Log, N: Network> Agent<L, N> {
         .await;
         let commands = {
             let view = self.view();
+            ids.iter().try_for_each(|id| check_factor(&view, *id, factor))?;
             let missing = Vec::from_iter(ids.iter().copied().filter(|id| is_missing(&view, id)));
             self.place(&view, &live(&view), missing, factor)?
         };
         join_all(commands.into_iter().map(|command| self.commit(command))).await;
         for id in ids {
-            let found = self.view().partitions[id].replicas.len();
-            if found != factor {
-                let why = format!(
-                    "partition {id} exists with {found} replicas, which cannot be changed to {factor}"
-                );
-                return Err(Error::new(ErrorKind::Exists, why));
-            }
+            // Another node may have created it meanwhile.
+            check_factor(&self.view(), *id, factor)?;
             self.until(|view| self.takes_appends(*id, &view.partitions[id])).await;
         }
         Ok(())
@@ -372,4 +368,10 @@ impl<L: Log, N: Network> Agent<L, N> {
         self.manager.trim(id, start).await?;
         self.try_commit(Command::Trim { partition: id, start }).await
     }
+}
+
+fn check_factor(view: &ClusterState, id: u64, factor: usize) -> Result<()> {
+    let found = view.partitions.get(&id).map_or(factor, |record| record.replicas.len());
+    let why = || format!("partition {id} exists with {found} replicas, which cannot be changed to {factor}");
+    if found == factor { Ok(()) } else { Err(Error::new(ErrorKind::Exists, why())) }
 }
