@@ -182,6 +182,12 @@ fn state(admin: &AdminArgs, layout: &ClusterLayout, partition: &PartitionLayout)
     if partition.is_draining {
         return "waits for its new replicas to flush".into();
     }
+    let lags = |id: &&NodeId| !partition.in_sync.contains(id) && !partition.removing.contains(id);
+    if partition.adding.iter().all(|id| partition.in_sync.contains(id))
+        && let Some(lagging) = partition.replicas.iter().find(lags)
+    {
+        return format!("waits for node {lagging}, which stays and is not in sync");
+    }
     let figures: Value = admin.get("/api/moves").unwrap_or_default();
     let is_it = |it: &&Value| it["topic"] == partition.topic && it["partition"] == partition.partition;
     match figures["moves"].as_array().and_then(|all| all.iter().find(is_it)?["progress"].as_f64()) {

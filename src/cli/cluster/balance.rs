@@ -106,7 +106,8 @@ impl DrainArgs {
             if progress.elapsed() >= self.admin.timeout() {
                 return Err(refused(format!(
                     "{still}, because no other replica that may lead has caught up. The node is marked as drained, and \
-                     hands them over as soon as one has; see `highwater cluster lag`"
+                     hands them over as soon as one has; see `highwater cluster lag`. A replica with a full disk does not count, \
+                     and a move that waits holds its partition back until `highwater partition cancel`"
                 )));
             }
             progress.wait(&format!("{still}: waiting for another replica to catch up"));

@@ -27,9 +27,8 @@ impl Image {
         let leader = state.leader?;
         let is_stopping = self.nodes.get(&leader)?.stopping;
         // This is no rule of `planned`, because all releases must apply an entry alike.
-        let may_wait = !is_stopping && self.can_serve(leader, self.topic_by_id(id.topic)?);
-        let waits = |planned: &PartitionState| may_wait && self.drops_needed_copy(id, &planned.replicas);
-        let Some(planned) = self.planned(id, state).filter(|planned| !waits(planned)) else {
+        let Some(planned) = self.planned(id, state).filter(|new| !self.drops_needed_copy(id, &new.replicas))
+        else {
             // Replicas that stop with their leader stay eligible, so it takes no records that they would miss.
             let holds = is_stopping && !state.elr.is_empty() && self.quorum(id).is_some();
             return holds.then(|| Succession::new(None, Vec::new(), true));

@@ -91,6 +91,17 @@ fn a_move_drops_no_copy_while_fewer_than_the_minimum_would_stay() {
 }
 
 #[test]
+fn a_leader_that_stops_leaves_the_partition_to_the_replica_that_a_move_would_drop() {
+    let mut world = holding(&[1, 2, 3], &[("min.insync.replicas", "2")]);
+    world.propose_isr(&[1, 2]).unwrap();
+    world.apply(move_to(Some(&[1, 3])));
+    world.stop(1);
+    assert_eq!(world.0.succession(HELD), None);
+    world.fence(1);
+    assert_eq!(world.held().leader, Some(NodeId(2)));
+}
+
+#[test]
 fn a_move_is_not_cancelled_while_its_new_replica_has_a_needed_copy() {
     let mut world = holding(&[1, 2], &[("min.insync.replicas", "2")]);
     world.apply(move_to(Some(&[1, 3, 4])));
