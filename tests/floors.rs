@@ -164,6 +164,7 @@ const IMPURE: [&[&str]; 19] = [
 const UNSAFE_FILES: [&str; 28] = [
     "src/base/inheritance.rs",
     "tests/live/guest/calls.rs",
+    "shards/src/reactor/lane.rs",
     "shards/src/reactor/spill_queue.rs",
     "shards/src/reactor/glommio/eventfd.rs",
     "shards/src/reactor/uring/executor_shard.rs",

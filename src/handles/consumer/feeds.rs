@@ -14,7 +14,6 @@ use highwater_shards::ids::{Offset, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Answer, Op, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers;
 
-use super::watches::read_op;
 use crate::handle_env::HandleEnv;
 use crate::inbox::InboxOwner;
 use crate::link::requests::PartitionRead;
@@ -32,6 +31,19 @@ impl Credit {
 
     fn given(&self) -> u32 {
         self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Returns a read, which waits for further records if it finds fewer than `watch_below_bytes`.
+pub(super) fn read_op(read: PartitionRead, watch_below_bytes: u32) -> Op {
+    Op::Read {
+        from_follower: false,
+        nearer: Vec::new(),
+        current_epoch: read.current_epoch,
+        offset: read.offset,
+        bytes_max: read.bytes_max,
+        first_batch_whole: true,
+        watch_below_bytes,
     }
 }
 

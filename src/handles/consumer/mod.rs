@@ -21,12 +21,12 @@ use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadEnds, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers as _;
 
-use self::feeds::{Credit, end_of, feeds_on};
+use self::feeds::{Credit, end_of, feeds_on, read_op};
 use self::image_changes::ImageChanges;
 pub(super) use self::position::Origin;
 pub use self::position::Start;
 use self::position::{Need, Position};
-use self::watches::{Watches, read_op};
+use self::watches::Watches;
 use super::errands::{TryCall, slots_for};
 use super::handle_env::HandleEnv;
 use super::inbox::{InboxOwner, ResponseInbox};

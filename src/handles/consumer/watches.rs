@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, PartitionIndex};
-use highwater_shards::mail::{Answer, Op, ReadError, ReadOut, Token};
+use highwater_shards::mail::{Answer, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers;
 use litemap::LiteMap;
 
@@ -30,19 +30,6 @@ pub(super) struct Watches {
     inbox: Arc<dyn Answers>,
     feeds: Feeds,
     fetchers: LiteMap<NodeId, Arc<Errands<Arc<Fetcher>>>>,
-}
-
-/// Returns a read, which waits for further records if it finds fewer than `watch_below_bytes`.
-pub(super) fn read_op(read: PartitionRead, watch_below_bytes: u32) -> Op {
-    Op::Read {
-        from_follower: false,
-        nearer: Vec::new(),
-        current_epoch: read.current_epoch,
-        offset: read.offset,
-        bytes_max: read.bytes_max,
-        first_batch_whole: true,
-        watch_below_bytes,
-    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
