@@ -39,7 +39,7 @@ esac
 COUNTED = r"""#!/bin/sh
 [ $1 != --help ] || exec printf 'Scenarios:\n  plain one\n  damage one\n'
 echo >> target/turns
-[ $(wc -l < target/turns) -lt 10 ] || exec kill $(cut -d ' ' -f 4 /proc/$PPID/stat)
+[ $(wc -l < target/turns) -lt 11 ] || exec kill $(cut -d ' ' -f 4 /proc/$PPID/stat)
 echo "100 seeds in $7.0 s, 1.500 simulated hours"
 [ $2 != damage ]
 """
@@ -169,9 +169,9 @@ class Release(Repository):
             self.write(name, text)
             (self.root / name).chmod(0o755)
         shutil.copy(CI / "search", self.root / ".ci")
-        # The seven turns of a round have 14 shares, each of 30 s.
-        output = self.call(f"env PATH={self.root}/target:{ENV['PATH']} .ci/search 14", 1)
-        self.assertRegex(output, r"\ndamage +200 +480 +3.0\n(.*\n)*plain +200 +60 +3.0\n(.*\n)*all +900 +690 +13.5\n=== 2 failures")
+        # The eight turns of a round have 15 shares, each of 30 s.
+        output = self.call(f"env PATH={self.root}/target:{ENV['PATH']} .ci/search 15", 1)
+        self.assertRegex(output, r"\ndamage +200 +480 +3.0\n(.*\n)*plain +200 +60 +3.0\n(.*\n)*all +1000 +720 +15.0\n=== 2 failures")
 
     def test_the_record_has_the_first_words_of_a_failure(self):
         self.write("target/a", r"printf 'ok\nFAIL: test_x\npanicked at a.rs:\nseed\0 7%0999d\nok\n'; false")
