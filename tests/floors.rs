@@ -161,7 +161,7 @@ const IMPURE: [&[&str]; 19] = [
 ];
 
 /// The only files that may contain `unsafe`.
-const UNSAFE_FILES: [&str; 28] = [
+const UNSAFE_FILES: [&str; 29] = [
     "src/base/inheritance.rs",
     "tests/live/guest/calls.rs",
     "shards/src/reactor/lane.rs",
