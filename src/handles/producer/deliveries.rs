@@ -214,8 +214,8 @@ mod tests {
 
     #[test]
     fn a_batch_has_one_watch_and_its_parts_are_reported_as_they_end() {
-        let (notices, mut woken, mut deliveries) = (Arc::default(), Woken::default(), Deliveries::new());
-        let [stalled, whole, first, second] = [(); 4].map(|()| BatchTicket::new(0, &notices));
+        let (waiters, mut woken, mut deliveries) = (Arc::default(), Woken::default(), Deliveries::new());
+        let [stalled, whole, first, second] = [(); 4].map(|()| BatchTicket::new(0, &waiters));
         deliveries.push(Delivery::new(&stalled, 0), 9);
         (0..4).for_each(|index| deliveries.push(Delivery::new(&whole, index), index));
         assert_eq!((deliveries.len(), deliveries.scanned.len()), (5, 2));

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::pin::Pin;
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -14,7 +14,6 @@ use highwater_base::fork::Owner;
 use highwater_shards::reactor::passing::WorkFlag;
 use smallvec::SmallVec;
 
-use super::sender::Notices;
 use crate::coalescing::WaiterInterest;
 use crate::errands::TryCall;
 use crate::handle::{Error, GroupEntry, GroupMember, GroupOutcome, Pending, Result, wait_on, wait_on_for};
@@ -39,7 +38,38 @@ pub(super) struct BatchTicket {
     waiting: Mutex<BTreeMap<NonZeroU64, Waker>>,
     has_settled: WorkFlag,
     pub interest: WaiterInterest,
-    notices: Arc<Notices>,
+    waiters: Arc<Waiters>,
+}
+
+/// What the waiters for all batches of a producer share.
+#[derive(Debug, Default)]
+pub(super) struct Waiters {
+    /// Whether a batch is held until somebody waits for any record.
+    pub is_holding: AtomicBool,
+    /// Numbers the waiters, since a split moves a waiter to another batch.
+    count: AtomicU64,
+    producer: Option<Arc<dyn Awaited>>,
+}
+
+/// Hears that somebody waits for one of its records.
+pub(super) trait Awaited: std::fmt::Debug + Send + Sync {
+    fn on_wait(&self, ends_hold: bool, may_sleep: bool);
+}
+
+impl Waiters {
+    pub fn of(producer: Arc<dyn Awaited>) -> Arc<Self> {
+        Arc::new(Self { producer: Some(producer), ..Self::default() })
+    }
+
+    fn on_wait(&self, may_sleep: bool) {
+        let ends_hold =
+            self.is_holding.load(Ordering::SeqCst) && self.is_holding.swap(false, Ordering::SeqCst);
+        self.producer.iter().for_each(|producer| producer.on_wait(ends_hold, may_sleep));
+    }
+
+    fn next_waiter(&self) -> NonZeroU64 {
+        NonZeroU64::MIN.saturating_add(self.count.fetch_add(1, Ordering::Relaxed))
+    }
 }
 
 /// The wakers of records that have ended. They are the program's code, so they run only after the producer is unlocked.
@@ -85,7 +115,7 @@ enum Fate {
 pub(super) type Runs = SmallVec<[(u32, RecordTicket); 3]>;
 
 impl BatchTicket {
-    pub fn new(partition: u32, notices: &Arc<Notices>) -> Arc<Self> {
+    pub fn new(partition: u32, waiters: &Arc<Waiters>) -> Arc<Self> {
         let (fate, waiting, has_settled, interest) = Default::default();
         Arc::new(Self {
             partition,
@@ -93,14 +123,14 @@ impl BatchTicket {
             waiting,
             has_settled,
             interest,
-            notices: Arc::clone(notices),
+            waiters: Arc::clone(waiters),
             owner: Owner::default(),
         })
     }
 
     /// Returns a new ticket for some records of this batch.
     pub fn for_part(&self) -> Arc<Self> {
-        Self::new(self.partition, &self.notices)
+        Self::new(self.partition, &self.waiters)
     }
 
     /// Makes the ticket of an ended batch that of a new one.
@@ -151,7 +181,7 @@ impl BatchTicket {
     #[inline]
     fn on_wait(&self, may_sleep: bool) {
         self.interest.on_poll();
-        self.notices.on_wait(may_sleep);
+        self.waiters.on_wait(may_sleep);
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<NonZeroU64, Waker>> {
@@ -196,7 +226,7 @@ impl GroupOutcome<Placed> for BatchTicket {
             let mut waiting = ticket.waiting();
             // The batch may have ended before it could know of this waker.
             if ticket.fate.get().is_none() {
-                let waiter = *member.waiter.get_or_insert_with(|| self.notices.next_waiter());
+                let waiter = *member.waiter.get_or_insert_with(|| self.waiters.next_waiter());
                 let _earlier = waiting.insert(waiter, waker);
                 ticket.unlock(waiting);
                 return Poll::Pending;
@@ -367,8 +397,8 @@ mod tests {
 
     #[test]
     fn a_waiter_follows_its_record_through_a_split_and_takes_no_waker_of_another() {
-        let (notices, mut woken) = (Arc::default(), Woken::default());
-        let [whole, first, second] = [(); 3].map(|()| BatchTicket::new(5, &notices));
+        let (waiters, mut woken) = (Arc::default(), Woken::default());
+        let [whole, first, second] = [(); 3].map(|()| BatchTicket::new(5, &waiters));
         let mut early = RecordTicket { batch: Arc::clone(&whole), index: 3 }.into_published();
         assert!(early.wait_for(Duration::ZERO).is_none());
         whole.split(vec![(0, first.at(0)), (2, second.at(0))], &mut woken);

@@ -8,8 +8,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Buf as _, BufMut as _};
 use highwater_shards::reactor::passing::SpillQueue;
 
-use super::delivery::{BatchTicket, RecordTicket, Runs, Woken};
-use super::sender::Notices;
+use super::delivery::{BatchTicket, RecordTicket, Runs, Waiters, Woken};
 use crate::record::Record;
 
 /// A producer asks for a reserve at this `try_` call, so that one which is hardly used has none.
@@ -42,9 +41,9 @@ pub(super) struct CopiedRecord {
 }
 
 impl CopiedRecord {
-    fn blank(reserved_bytes: usize, notices: &Arc<Notices>) -> Box<Self> {
+    fn blank(reserved_bytes: usize, waiters: &Arc<Waiters>) -> Box<Self> {
         let fields = Vec::with_capacity(reserved_bytes);
-        let ticket = BatchTicket::new(0, notices);
+        let ticket = BatchTicket::new(0, waiters);
         Box::new(Self { ticket, partition: None, timestamp_ms: None, fields, reserved_bytes })
     }
 
@@ -80,7 +79,7 @@ impl CopiedRecord {
 impl Overflow {
     /// Makes the reserve, if it is asked for. The engine's threads do this, because a `try_` call must not allocate.
     #[inline]
-    pub fn supply(&self, notices: &Arc<Notices>) {
+    pub fn supply(&self, waiters: &Arc<Waiters>) {
         if self.wanted_bytes.load(Ordering::Relaxed) == 0 {
             return;
         }
@@ -88,7 +87,7 @@ impl Overflow {
         if let Some(count) = (2 * RESERVED_BYTES).checked_div(bytes).map(|count| count.min(RESERVED_RECORDS))
         {
             let blanks = SpillQueue::new(count);
-            (0..count).for_each(|_| blanks.push(CopiedRecord::blank(bytes, notices)));
+            (0..count).for_each(|_| blanks.push(CopiedRecord::blank(bytes, waiters)));
             assert!(self.blanks.set(blanks.into()).is_ok(), "a reserve is asked for once");
         }
     }
@@ -103,9 +102,9 @@ impl Overflow {
         self.room_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    pub fn copy(&self, record: &Record<'_>, notices: &Arc<Notices>) -> (RecordTicket, Box<CopiedRecord>) {
+    pub fn copy(&self, record: &Record<'_>, waiters: &Arc<Waiters>) -> (RecordTicket, Box<CopiedRecord>) {
         let blank = self.blanks.get().and_then(|blanks| blanks.pop());
-        let mut copy = blank.unwrap_or_else(|| CopiedRecord::blank(0, notices));
+        let mut copy = blank.unwrap_or_else(|| CopiedRecord::blank(0, waiters));
         copy.fill(record);
         self.bytes.fetch_add(record.bytes(), Ordering::Relaxed);
         (copy.ticket.at(0), copy)

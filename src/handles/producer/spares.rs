@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use super::delivery::BatchTicket;
-use super::sender::Notices;
+use super::delivery::{BatchTicket, Waiters};
 
 const TICKETS_MAX: usize = 4096;
 const BUFFER_BYTES_MIN: usize = 256;
@@ -43,7 +42,7 @@ impl Spares {
     }
 
     /// Returns a ticket without a fate. One to which the program still has a `Delivery` waits for a later call.
-    pub fn ticket(&mut self, partition: u32, notices: &Arc<Notices>) -> Arc<BatchTicket> {
+    pub fn ticket(&mut self, partition: u32, waiters: &Arc<Waiters>) -> Arc<BatchTicket> {
         for _ in 0..self.tickets.len().min(8) {
             if let Some(own) = Arc::get_mut(&mut self.tickets[0]) {
                 own.renew(partition);
@@ -53,7 +52,7 @@ impl Spares {
         }
         // A list that a shard had allocated would share its lines with that shard's memory.
         self.tickets.reserve(1);
-        BatchTicket::new(partition, notices)
+        BatchTicket::new(partition, waiters)
     }
 
     /// Returns an empty buffer with room for `bytes`.
@@ -115,23 +114,23 @@ mod tests {
 
     #[test]
     fn what_is_still_in_use_is_not_given_out() {
-        let (mut spares, notices) = (Spares::new(1 << 20), Arc::default());
-        let (ticket, bytes) = (spares.ticket(1, &notices), spares.buffer(100).freeze());
+        let (mut spares, waiters) = (Spares::new(1 << 20), Arc::default());
+        let (ticket, bytes) = (spares.ticket(1, &waiters), spares.buffer(100).freeze());
         let (delivery, in_log) = (Delivery::new(&ticket, 2), bytes.clone());
         ticket.end(Ok(40), &mut Woken::default());
         spares.keep(ticket, bytes);
         assert_eq!(spares.bytes, 0);
         drop(in_log);
-        spares.ticket(3, &notices).end(Ok(70), &mut Woken::default());
+        spares.ticket(3, &waiters).end(Ok(70), &mut Woken::default());
         assert_eq!(delivery.wait().map(|placed| (placed.partition, placed.offset)), Ok((1, 42)));
     }
 
     #[test]
     fn spares_are_bounded_and_a_small_batch_gets_no_large_buffer() {
-        let (mut spares, notices) = (Spares::new(1 << 20), Arc::default());
+        let (mut spares, waiters) = (Spares::new(1 << 20), Arc::default());
         for (bytes, count) in [(100, 2 * TICKETS_MAX), (300 << 10, 9), (2 << 20, 2)] {
             for buffer in Vec::from_iter((0..count).map(|_| spares.buffer(bytes))) {
-                spares.keep(BatchTicket::new(0, &notices), buffer.freeze());
+                spares.keep(BatchTicket::new(0, &waiters), buffer.freeze());
             }
             assert!(spares.tickets.len() <= TICKETS_MAX);
             assert!(

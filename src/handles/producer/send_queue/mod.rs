@@ -21,8 +21,7 @@ use highwater_shards::time::Instant;
 use self::growth::{GROWTH_MAX, Growth};
 use self::open_batch::{Batch, Body, Change, Filling, OpenBatch};
 pub(super) use self::open_batch::{Rework, Reworked};
-use super::delivery::{BatchTicket, Delivery, RecordTicket, Woken};
-use super::sender::Notices;
+use super::delivery::{BatchTicket, Delivery, RecordTicket, Waiters, Woken};
 use super::spares::Spares;
 use crate::coalescing::{COMMIT_LATENCY_MIN, CoalescingWindow};
 use crate::handle::{Error, ErrorKind, Outcome, Reason};
@@ -161,7 +160,7 @@ pub(super) struct PartitionSendQueue {
     pub rework: Option<Rework>,
     /// Whether a lack of descriptors explains a leader that cannot be reached.
     pub lacks_descriptors: bool,
-    notices: Arc<Notices>,
+    waiters: Arc<Waiters>,
     /// How much of the producer's buffer this partition takes.
     buffered_bytes: usize,
     pub ended: EndedRecords,
@@ -180,7 +179,7 @@ pub(super) struct EndedRecords {
 }
 
 impl PartitionSendQueue {
-    pub fn new(topic: &Arc<str>, index: u32, options: SendOptions, notices: &Arc<Notices>) -> Self {
+    pub fn new(topic: &Arc<str>, index: u32, options: SendOptions, waiters: &Arc<Waiters>) -> Self {
         Self {
             topic: Arc::clone(topic),
             index,
@@ -209,7 +208,7 @@ impl PartitionSendQueue {
             newest_bytes: 0,
             rework: None,
             lacks_descriptors: false,
-            notices: Arc::clone(notices),
+            waiters: Arc::clone(waiters),
             buffered_bytes: 0,
             ended: EndedRecords::default(),
         }
@@ -317,7 +316,7 @@ impl PartitionSendQueue {
         self.ended.spent.reserve(1);
         self.sealed.reserve(1);
         self.open.push_back(OpenBatch {
-            batch: Batch::new(spares.ticket(self.index, &self.notices), Instant::ZERO),
+            batch: Batch::new(spares.ticket(self.index, &self.waiters), Instant::ZERO),
             body: Body::Filling(Filling::new(writer, now + linger + timeout / 32)),
         });
         self.lingers_until = (!linger.is_zero()).then(|| now + linger);
@@ -366,7 +365,7 @@ impl PartitionSendQueue {
         if self.coalesces_until(now).is_none() {
             return false;
         }
-        self.notices.is_holding.store(true, Ordering::SeqCst);
+        self.waiters.is_holding.store(true, Ordering::SeqCst);
         let unanswered = self.sealed.iter().filter(|of| of.stage != Stage::Acknowledged);
         let mut batches = unanswered.map(|of| &of.batch).chain(self.open.iter().map(|of| &of.batch));
         batches.all(|of| !of.ticket.interest.is_awaited())

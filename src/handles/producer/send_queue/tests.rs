@@ -176,7 +176,7 @@ fn a_caller_refills_its_window_in_one_batch_while_others_are_in_flight() {
     }
     assert_eq!(rig.queue.poll_timeout(rig.now), Some(rig.now + Duration::from_micros(200)));
     assert!(second.wait_for(Duration::ZERO).is_none());
-    assert!(!rig.queue.notices.is_holding.load(Ordering::SeqCst));
+    assert!(!rig.queue.waiters.is_holding.load(Ordering::SeqCst));
     assert!(!rig.queue.holds(rig.now));
     assert_eq!(rig.sent(), [(0, 3, 3)]);
 }
@@ -190,9 +190,9 @@ fn a_wait_for_a_record_of_another_partition_ends_the_hold() {
     rig.ack(2, 1);
     rig.push();
     assert!(rig.queue.holds(rig.now));
-    let mut other = PartitionSendQueue::new(&"t".into(), 4, SendOptions::default(), &rig.queue.notices);
+    let mut other = PartitionSendQueue::new(&"t".into(), 4, SendOptions::default(), &rig.queue.waiters);
     assert!(push(&mut other, &Record::new("x"), rig.now).0.wait_for(Duration::ZERO).is_none());
-    assert!(!rig.queue.notices.is_holding.load(Ordering::SeqCst));
+    assert!(!rig.queue.waiters.is_holding.load(Ordering::SeqCst));
 }
 
 #[test]

@@ -25,11 +25,10 @@ use tokio::sync::watch;
 pub use self::claim::Claim;
 pub(super) use self::entering::Entry;
 use self::entering::WallClock;
-pub(super) use self::notices::Notices;
-use self::notices::Notifier;
+use self::notices::{Notices, Notifier};
 use self::sending::Pause;
 use self::waiting::WaitingRoom;
-use super::delivery::Woken;
+use super::delivery::{Waiters, Woken};
 use super::failures::Failures;
 use super::index_set::IndexSet;
 use super::line::Fill;
@@ -58,6 +57,7 @@ pub(super) struct Sender {
     routes: LeaderRoutes,
     reworks: Arc<Errands<Notifier>>,
     notices: Arc<Notices>,
+    waiters: Arc<Waiters>,
     overflow: Overflow,
     acks: Acks,
     buffer_bytes: usize,
@@ -118,6 +118,7 @@ impl Sender {
                 routes: LeaderRoutes::new(topic, &env, Arc::new(notifier.clone())),
                 reworks: Errands::new(&env.world, helper, slots, notifier),
                 env,
+                waiters: Waiters::of(Arc::clone(&notices) as _),
                 notices,
                 overflow: Overflow::default(),
                 acks,
@@ -218,7 +219,7 @@ impl Sender {
     fn apply_topic(&self, state: &mut State, topic: &Topic, image: &Image) {
         state.limit = self.env.batch_bytes_max(topic, image);
         for index in (0..).take(topic.partitions.len()).skip(state.queues.len()) {
-            let mut queue = PartitionSendQueue::new(&self.topic, index, self.options, &self.notices);
+            let mut queue = PartitionSendQueue::new(&self.topic, index, self.options, &self.waiters);
             state.identity.into_iter().for_each(|identity| queue.on_identity(identity));
             state.queues.push((queue, None));
         }

@@ -6,8 +6,7 @@
 //! An acknowledgement that lets no batch go and wakes nobody is only added. A thread that polls for it then keeps the whole
 //! producer in its own cache.
 
-use std::num::NonZeroU64;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, Weak};
 
 use highwater_shards::mail::{Answer, Appended, PartitionError, Token};
@@ -20,7 +19,7 @@ use crate::errands::Runner;
 use crate::handle::{Error, Result};
 use crate::handle_env::ProducerIdAndEpoch;
 use crate::lock::try_lock;
-use crate::producer::delivery::RecordTicket;
+use crate::producer::delivery::{Awaited, RecordTicket};
 use crate::producer::overflow::{CopiedRecord, RESERVED_RECORDS};
 use crate::producer::send_queue::{Rework, Reworked};
 use crate::record::Record;
@@ -52,15 +51,11 @@ pub(super) enum Due {
 
 /// The way to a producer, for as long as that exists. It never waits.
 #[derive(Debug, Default)]
-pub(in crate::producer) struct Notices {
+pub(super) struct Notices {
     pub(super) sender: Weak<Sender>,
     queue: Lane<Notice>,
     /// Whether acknowledgements may wait for the next call of the producer or of a delivery.
     is_polled: AtomicBool,
-    /// Whether a batch is held until somebody waits for any record.
-    pub is_holding: AtomicBool,
-    /// Numbers the waiters of all batches, since a split moves a waiter to another one.
-    waiters: AtomicU64,
 }
 
 impl Notices {
@@ -81,23 +76,21 @@ impl Notices {
         self.is_polled.load(Ordering::Relaxed) && self.is_polled.swap(false, Ordering::Relaxed)
     }
 
-    #[inline]
-    pub fn on_wait(&self, may_sleep: bool) {
-        if self.is_holding.load(Ordering::SeqCst) && self.is_holding.swap(false, Ordering::SeqCst) {
-            self.send(Notice::Awaited);
-        }
-        if if may_sleep { self.want_answers() } else { !self.queue.is_empty() } {
-            self.sender.upgrade().into_iter().for_each(|sender| sender.serve_notices());
-        }
-    }
-
     #[cfg(test)]
     pub(super) fn has_left_answer(&self) -> bool {
         self.is_polled.load(Ordering::Relaxed) && !self.queue.is_empty()
     }
+}
 
-    pub fn next_waiter(&self) -> NonZeroU64 {
-        NonZeroU64::MIN.saturating_add(self.waiters.fetch_add(1, Ordering::Relaxed))
+impl Awaited for Notices {
+    fn on_wait(&self, ends_hold: bool, may_sleep: bool) {
+        if ends_hold {
+            self.send(Notice::Awaited);
+        }
+        let may_have_answers = if may_sleep { self.want_answers() } else { !self.queue.is_empty() };
+        if may_have_answers {
+            self.sender.upgrade().into_iter().for_each(|sender| sender.serve_notices());
+        }
     }
 }
 
@@ -113,7 +106,7 @@ impl Answers for Notifier {
         if !(answer.is_ok() && self.0.is_polled.load(Ordering::Relaxed))
             && let Some(sender) = self.0.sender.upgrade()
         {
-            sender.overflow.supply(&self.0);
+            sender.overflow.supply(&sender.waiters);
             sender.serve_notices();
         }
     }
@@ -210,7 +203,11 @@ impl Sender {
         let new = || {
             let notices = Arc::clone(&self.notices);
             Alarm::new(&self.env.world, move || {
-                notices.sender.upgrade().into_iter().for_each(|sender| sender.overflow.supply(&notices));
+                notices
+                    .sender
+                    .upgrade()
+                    .into_iter()
+                    .for_each(|sender| sender.overflow.supply(&sender.waiters));
                 notices.send(Notice::Due(due));
             })
         };
@@ -220,7 +217,7 @@ impl Sender {
     /// Accepts a record without the lock.
     #[cold]
     pub(super) fn leave_record(&self, record: &Record<'_>) -> RecordTicket {
-        let (ticket, copy) = self.overflow.copy(record, &self.notices);
+        let (ticket, copy) = self.overflow.copy(record, &self.waiters);
         self.notices.send(Notice::Record(copy));
         ticket
     }

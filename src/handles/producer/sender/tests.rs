@@ -21,7 +21,7 @@ fn with_producer(name: &str, test: impl FnOnce(&Remote, &Producer, &Sender)) {
 /// Does to the overflow what many `try_` calls and an answer would.
 fn fill_reserve(sender: &Sender) {
     sender.with(|state| (0..256).for_each(|_| sender.on_try_call(state, 60)));
-    sender.overflow.supply(&sender.notices);
+    sender.overflow.supply(&sender.waiters);
 }
 
 #[test]
