@@ -45,8 +45,11 @@ complete_search() {
   cargo run --locked --profile search -p highwater-sim -- small --depth 3
 }
 
+# New seeds, until each scenario has had its number.
 search() {
-  .ci/search 60
+  # With a trap the shell waits, so an interrupted search has the time to record its last failure.
+  trap : INT TERM HUP
+  .ci/seeds.py run
 }
 
 live_search() {

@@ -52,7 +52,7 @@ class Repository(unittest.TestCase):
         for name, text in files.items():
             self.write(name, text)
         (self.root / ".ci/step").chmod(0o755)
-        for name in "run", "release":
+        for name in "run", "release", "record.py", "seeds.py":
             shutil.copy(CI / name, self.root / ".ci")
         self.call("git init")
         self.commit()

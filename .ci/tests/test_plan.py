@@ -9,7 +9,6 @@ ROOT = Path(__file__).resolve().parents[2]
 PLAN = [line.split() for line in (ROOT / ".ci/plan").read_text().splitlines() if line and not line.startswith("#")]
 CHECKS = [step for when, step in PLAN if when != "chore"]
 NO_CHECKS = {
-    ".ci/soak-build": "builds a faster simulator",
     "tests/live/clients/tiering/bucket_speed.py": "measures",
     "tests/released/make.py": "writes a release's folder",
     "tests/released/names.py": "writes a release's names",
