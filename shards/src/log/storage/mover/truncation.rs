@@ -24,11 +24,12 @@ use crate::marks::{self, RareBranch};
 enum CutPoint {
     /// At this position in the file, and at this offset.
     Found(u64, Offset),
-    /// The file ends at this position, before the offset.
+    /// The scan does not reach the offset, and a later note takes more away.
     ///
     /// For example, the log was truncated to 100 and then to 50 before a restart. Replaying the truncation to 100 only
-    /// updates the segment's metadata and closes it to appends. Replaying the truncation to 50 then fixes the file.
-    PastFileEnd(u64),
+    /// closes the segment to appends. It keeps its length, since damage may have stopped the scan before intact batches.
+    /// Replaying the truncation to 50 then fixes the file.
+    LeftToLaterNote,
     /// Damage hides the place. The file keeps its length, and is written anew without the batches behind the new end.
     /// Until then, a hole keeps reads from running on into them.
     InDamage,
@@ -110,7 +111,7 @@ impl Mover {
             }
             // An earlier incarnation has truncated the file further, because of a later
             // note. This note is still to be applied, and will find its own position.
-            _ if core.logs.has_pending_truncation(slot, end) => CutPoint::PastFileEnd(position),
+            _ if core.logs.has_pending_truncation(slot, end) => CutPoint::LeftToLaterNote,
             _ if core.is_recovering() => {
                 let _ = agenda.moves.take_task(core, slot);
                 return agenda.moves.park(core, slot);
@@ -161,9 +162,9 @@ impl Mover {
                 marks::reach(RareBranch::TruncatedSegmentClosed);
                 grows = ActiveSegmentEffect::Cut;
             }
-            CutPoint::PastFileEnd(_) if is_taken_whole => kept = at,
-            CutPoint::PastFileEnd(position) => {
-                (cut.bytes, cut.end) = (position, end);
+            CutPoint::LeftToLaterNote if is_taken_whole => kept = at,
+            CutPoint::LeftToLaterNote => {
+                cut.end = end;
                 core.reader.forget(name);
             }
             CutPoint::InDamage => {

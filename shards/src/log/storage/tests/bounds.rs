@@ -4,6 +4,7 @@ use super::rig::{Rig, partition, small_config};
 use crate::batch::BatchBuilder;
 use crate::ids::Offset;
 use crate::log::Slot;
+use crate::log::disk::FileName;
 use crate::log::journal::Urgency;
 use crate::log::storage::{FoundBatch, ReadLookup, ReadRequest};
 use crate::mail::LogConfig;
@@ -57,4 +58,24 @@ fn truncations_within_a_batch_report_damage_unless_the_last_takes_all_of_it() {
         rig.rest();
         assert_eq!(rig.storage.damage(slot).is_some(), is_damaged, "{ends:?}");
     }
+}
+
+/// They may be the last copies of records that another replica has lost.
+#[test]
+fn two_truncations_keep_the_batches_behind_damage_as_the_last_alone_does() {
+    let [once, twice] = [&[4][..], &[5, 4]].map(|ends| {
+        let mut rig = Rig::started(1);
+        rig.storage.core.is_repair_enabled = true;
+        let batch = BatchBuilder::new().record(1_000, None, Some(&[7; 100])).build();
+        (0..60).for_each(|_| rig.append_batch(0, &batch, Urgency::Sync).unwrap());
+        rig.rest();
+        let (_, file) =
+            rig.disk.files.iter_mut().find(|(name, _)| matches!(name, FileName::Segment(_))).unwrap();
+        file.content[batch.len()..2 * batch.len()].fill(0);
+        ends.iter().for_each(|end| rig.truncate(0, Offset(*end)));
+        rig.rest();
+        let segment = rig.storage.core.logs.get(rig.storage.slot(partition(0)).unwrap()).unwrap().segments[0];
+        (segment.end, segment.bytes)
+    });
+    assert_eq!(twice, once);
 }
