@@ -302,6 +302,28 @@ fn an_older_note_of_a_handoff_does_not_cut_a_single_replica_that_has_gone_back()
     }
 }
 
+/// Its segments may be older copies, and no checkpoint of its shard has the epochs that would show that.
+#[test]
+fn a_log_that_a_dispute_leaves_with_only_its_segments_is_rebuilt() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    let note = hand_off(&mut home, &mut other);
+    write(&mut other, 1);
+    // The database is an older copy, and has no note of the way back.
+    hand_off(&mut other, &mut home);
+    let before_arriving = start(0, Files::new(), ShardPlacements::default()).files;
+    let mut files = [before_arriving, other.files];
+    pass_folders(&mut home.files, &mut files[0]);
+    let homes = check_homes(homes_with(note), 2, &mut files, |_| 1);
+    assert!(homes.disputed.contains_key(&partition(0)));
+    let owner = homes.of(partition(0)).unwrap().0;
+    let mut own = std::mem::take(&mut files[usize::from(owner)]);
+    pass_folders(&mut files[0], &mut own);
+    let replicas = start(owner, own, homes).shard.replicas;
+    assert!(replicas.partitions[replicas.slot(partition(0)).unwrap()].trust.is_rebuilt());
+}
+
 #[test]
 fn a_crash_during_a_handoff_starts_no_dispute() {
     let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
