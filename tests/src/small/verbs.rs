@@ -273,6 +273,14 @@ impl SmallCluster {
         self.state().isr.len() == NODES.len() && NODES.into_iter().all(is_whole)
     }
 
+    fn leads_with_hole_in_only_copy(&self) -> bool {
+        let Some(leader) = self.leader().filter(|&node| Some(node) == self.laws.victim) else { return false };
+        let others = NODES.into_iter().filter(|&node| node != leader);
+        let others_end = others.filter_map(|node| Some(self.offsets(node)?.log_end)).max();
+        let damaged = self.nodes[leader].shard.iter().flat_map(|shard| shard.repair_stats().replicas);
+        damaged.flat_map(|replica| replica.holes).any(|hole| Some(hole.end) > others_end)
+    }
+
     fn recover_until(
         &mut self,
         failure: &str,
@@ -286,7 +294,7 @@ impl SmallCluster {
             }
             step *= 2;
         }
-        self.laws.is_beyond_budget |= self.laws.may_keep_hole();
+        self.laws.is_beyond_budget |= self.laws.may_keep_hole() && self.leads_with_hole_in_only_copy();
         if self.prints {
             self.print("in the end");
         }
