@@ -4,8 +4,7 @@
 //! freed only after all its batches are evicted. Memory use is therefore measured as the distance in the journal from
 //! the oldest batch in memory to the newest, not as the sum of the batch sizes.
 
-use std::collections::VecDeque;
-
+use super::paged::PagedQueue;
 use crate::log::journal::chunk::{CHUNK_HEADER_BYTES, ENTRY_HEADER_BYTES, sectors};
 use crate::log::{Lsn, Slot};
 
@@ -14,7 +13,7 @@ const BOOKKEEPING_BYTES: u64 = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct TailMemory {
-    held: VecDeque<TailMemoryEntry>,
+    held: PagedQueue<TailMemoryEntry>,
     /// Where the newest batch ends in the journal. Positions count the bytes appended since the shard started.
     end: u64,
     /// Sequence number of the journal chunk that holds the newest batch.
@@ -54,8 +53,5 @@ impl TailMemory {
 
     pub fn pop(&mut self) {
         self.held.pop_front();
-        if self.held.is_empty() {
-            self.held.shrink_to(1024);
-        }
     }
 }

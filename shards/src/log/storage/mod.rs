@@ -78,6 +78,7 @@ mod memory;
 mod mover;
 mod moves;
 mod obsolete;
+mod paged;
 mod pieces;
 mod reads;
 mod recovery;

@@ -315,7 +315,7 @@ fn find_in_memory(core: &StorageCore, slot: Slot, timestamp_ms: i64, below: Offs
     let from = log.tail.partition_point(|b| b.max_timestamp_ms < timestamp_ms || b.next <= log.start);
     // `max_timestamp_ms` may come from an earlier batch, which may
     // have left memory. So each batch's own timestamp is checked.
-    let found = log.tail.range(from..).find(|b| b.timestamp_ms >= timestamp_ms && b.next > log.start);
+    let found = log.tail.iter_from(from).find(|b| b.timestamp_ms >= timestamp_ms && b.next > log.start);
     match found {
         Some(batch) if batch.next <= below => FoundBatch::Memory(batch.bytes.clone()),
         _ => FoundBatch::Nothing,

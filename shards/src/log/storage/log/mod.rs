@@ -314,7 +314,7 @@ impl PartitionLog {
             self.has_pending_cut() || moved.end <= self.end,
             "only a pending cut leaves segments too long"
         );
-        assert!(tail.iter().is_sorted_by(|a, b| a.next <= b.base && a.lsn < b.lsn), "batches ascend");
+        assert!(tail.iter_from(0).is_sorted_by(|a, b| a.next <= b.base && a.lsn < b.lsn), "batches ascend");
         assert!(tail.back().is_none_or(|last| last.next <= self.end), "the tail ends within the log");
         assert!(tail.first_unmoved().is_none_or(|next| next.lsn > moved.lsn), "a replay skips no batch");
         let unmoved_bytes: usize = tail.unmoved().map(|batch| batch.bytes.len()).sum();

@@ -1,6 +1,5 @@
 //! The newest batches of a log, which are kept in memory.
 
-use std::collections::{VecDeque, vec_deque};
 use std::ops::Deref;
 
 use bytes::Bytes;
@@ -10,12 +9,13 @@ use crate::ids::Offset;
 use crate::log::Lsn;
 use crate::log::journal::chunk::EntryPlace;
 use crate::log::storage::api::ReadRequest;
+use crate::log::storage::paged::PagedQueue;
 use crate::time::Instant;
 
 /// The batches extend to the log end offset, and include every batch that is not yet written to a segment.
 #[derive(Debug, Default)]
 pub struct Tail {
-    batches: VecDeque<TailBatch>,
+    batches: PagedQueue<TailBatch>,
     /// Number of batches at the front that are also in a segment.
     moved: usize,
     unmoved_bytes: u64,
@@ -41,7 +41,7 @@ pub struct TailBatch {
 }
 
 impl Deref for Tail {
-    type Target = VecDeque<TailBatch>;
+    type Target = PagedQueue<TailBatch>;
 
     fn deref(&self) -> &Self::Target {
         &self.batches
@@ -50,8 +50,8 @@ impl Deref for Tail {
 
 impl Tail {
     /// Returns the batches that are not yet written to a segment.
-    pub fn unmoved(&self) -> vec_deque::Iter<'_, TailBatch> {
-        self.batches.range(self.moved..)
+    pub fn unmoved(&self) -> impl DoubleEndedIterator<Item = &TailBatch> + ExactSizeIterator + Clone {
+        self.batches.iter_from(self.moved)
     }
 
     pub fn first_unmoved(&self) -> Option<&TailBatch> {
@@ -82,9 +82,10 @@ impl Tail {
     /// Removes the batches that end after `end`.
     pub(super) fn truncate(&mut self, end: Offset) {
         let kept = self.batches.partition_point(|batch| batch.next <= end);
-        for batch in self.batches.drain(kept..).skip(self.moved.saturating_sub(kept)) {
+        for batch in self.batches.iter_from(kept.max(self.moved)) {
             self.unmoved_bytes -= batch.bytes.len() as u64;
         }
+        self.batches.truncate(kept);
         self.moved = self.moved.min(kept);
     }
 
@@ -110,8 +111,8 @@ impl Tail {
                 }
                 self.moved -= 1;
                 self.batches.pop_front();
-                if self.batches.is_empty() {
-                    self.batches.shrink_to_fit();
+                if self.batches.front().is_none() {
+                    self.batches = PagedQueue::default();
                 }
                 Some(())
             }
@@ -126,7 +127,7 @@ impl Tail {
     /// The shard's memory accounting does not shrink until normal eviction reaches the dropped batches.
     pub fn evict_compacted(&mut self, end: Offset) {
         let count = self.batches.partition_point(|batch| batch.next <= end).min(self.moved);
-        self.batches.drain(..count);
+        (0..count).for_each(|_| drop(self.batches.pop_front()));
         self.moved -= count;
     }
 
@@ -134,11 +135,11 @@ impl Tail {
     pub fn find(&self, wanted: ReadRequest, parts: &mut Vec<Bytes>) {
         let is_before = |batch: &TailBatch| batch.next <= wanted.from;
         // Most readers want the newest batches, and a binary search would touch cold memory.
-        let newer = self.batches.iter().rev().take(4).position(is_before);
+        let newer = self.batches.iter_from(0).rev().take(4).position(is_before);
         let first =
             newer.map_or_else(|| self.batches.partition_point(is_before), |newer| self.batches.len() - newer);
         let mut bytes = 0;
-        for batch in self.batches.range(first..) {
+        for batch in self.batches.iter_from(first) {
             bytes += batch.bytes.len();
             let fits = bytes <= wanted.bytes_max || (parts.is_empty() && wanted.first_whole);
             if batch.next > wanted.below || !fits {
