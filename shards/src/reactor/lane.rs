@@ -50,6 +50,16 @@ struct Content<T, const BYTES: usize> {
     bytes: [u8; BYTES],
 }
 
+/// Loads each line of the bytes, so that they cross between the cores together with the item and not after it.
+#[inline]
+fn touched<T, const BYTES: usize>(content: &Content<T, BYTES>) -> &Content<T, BYTES> {
+    let bytes = &content.bytes[..content.len];
+    for byte in bytes.iter().step_by(64).chain(bytes.last()) {
+        std::hint::black_box(*byte);
+    }
+    content
+}
+
 // SAFETY: a slot's content is reached by one thread at a time, and so is sent and never shared.
 unsafe impl<T: Send, const BYTES: usize> Sync for Lane<T, BYTES> {}
 
@@ -142,7 +152,7 @@ impl<T, const BYTES: usize> Lane<T, BYTES> {
             let outcome = self.slot(passed).content.with_mut(|content| {
                 // SAFETY: the slot is filled, and no sender returns to it before `passed` rises. The item is read once: if
                 // `take` panics, this end stays locked.
-                let (item, content) = unsafe { ((*content).item.assume_init_read(), &*content) };
+                let (item, content) = unsafe { (touched(&*content).item.assume_init_read(), &*content) };
                 take(item, &content.bytes[..content.len])
             });
             self.receiving.passed.store(passed.wrapping_add(1), Ordering::Release);

@@ -176,6 +176,8 @@ impl Gate {
 
 /// An in-process client, which sends operations to one shard from any thread. Once it is dropped, outstanding answers
 /// are discarded.
+// A shard reads it for each record, so no memory that the program writes may share its lines.
+#[repr(align(128))]
 pub struct Visitor {
     gate: Gate,
     conn: ConnId,

@@ -65,6 +65,7 @@ pub(super) struct Feeds {
     begun: BTreeMap<PartitionIndex, ((ShardId, PartitionId), Token)>,
 }
 
+#[repr(align(128))]
 struct SharedFeeds {
     shards: Box<dyn LocalShards>,
     /// A feed that is not here, because one side has found this locked, ends with its first records.
@@ -126,6 +127,7 @@ impl Drop for Feeds {
 }
 
 /// The shards' side.
+#[repr(align(128))]
 struct Feeder {
     shared: Weak<SharedFeeds>,
     inbox: Arc<dyn Answers>,

@@ -225,6 +225,7 @@ impl ConsumerBuilder {
 }
 
 /// Wakes the task or thread that waits for records.
+#[repr(align(128))]
 pub(super) struct ReaderWaker(pub AtomicWaker);
 
 impl InboxOwner for ReaderWaker {

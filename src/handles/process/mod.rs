@@ -206,6 +206,7 @@ fn blame_descriptors(failure: Failure) -> Failure {
     }
 }
 
+#[repr(align(128))]
 struct Visitors(Vec<Visitor>);
 
 impl LocalShards for Visitors {

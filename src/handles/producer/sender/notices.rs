@@ -96,6 +96,7 @@ impl Awaited for Notices {
 
 /// Turns what shards, connections and the helper have done into notices.
 #[derive(Clone)]
+#[repr(align(128))]
 pub(super) struct Notifier(pub Arc<Notices>, pub Arc<dyn World>);
 
 impl Answers for Notifier {
