@@ -26,7 +26,8 @@ pub struct EmbeddedArgs {
     /// Measure a thread that polls a polling shard, beside two bare threads: one record in flight, at most --rate a
     /// second [default: 50k], with `highwater.durability=replicated` unless it is given. Writes no page
     #[arg(long, conflicts_with_all = ["spin", "in_flight", "threads", "reader", "client", "rival", "rounds", "nodes"])]
-    #[arg(conflicts_with_all = ["partitions", "spread", "fault", "config", "cluster", "out"])]
+    #[arg(conflicts_with_all = ["partitions", "spread", "fault", "config", "cluster", "out", "label"])]
+    #[arg(conflicts_with_all = ["leader", "peer_set"])]
     pub polled: bool,
     /// Closed loop: records that are not acknowledged yet. Some thousands give the highest rate
     #[arg(long, short = 'w', default_value_t = 1, conflicts_with = "rate", value_parser = value_parser!(u32).range(1..))]

@@ -103,6 +103,7 @@ fn measure(
 ) -> Result<FloorRow> {
     let gap = Duration::try_from_secs_f64(1.0 / args.rate.unwrap_or(RATE)).context("--rate")?;
     let (mut latencies, start) = (latency_histogram(), Instant::now() + args.warmup);
+    let end = start + args.duration;
     for number in 1.. {
         let began = Instant::now();
         round_trip(number)?;
@@ -111,10 +112,13 @@ fn measure(
             latencies.saturating_record(took.as_nanos() as u64);
         }
         check_signals()?;
-        if began >= start + args.duration {
+        let is_over = || !latencies.is_empty() && Instant::now() >= end;
+        while began.elapsed() < gap && !is_over() {
+            check_signals()?;
+        }
+        if is_over() {
             break;
         }
-        while began.elapsed() < gap.min(args.duration) {}
     }
     let per_second = latencies.len() as f64 / start.elapsed().as_secs_f64();
     Ok(FloorRow::new(name.to_owned(), per_second, per_second * args.record_size as f64)
