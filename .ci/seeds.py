@@ -2,6 +2,7 @@
 """The release's step `search`. It runs new seeds of the simulator, and counts them in .ci/seeds.tsv.
 
   .ci/seeds.py run                                 runs the seeds that are missing, as .ci/release does
+  .ci/seeds.py run damage quorum                   does that for these scenarios only
   .ci/seeds.py status                              prints the counts, the open seeds and the totals, and builds nothing
   .ci/seeds.py stall COMMIT damage:7 tiny:9        COMMIT mends these seeds, in which no record was lost or wrong
   .ci/seeds.py loss COMMIT damage:7 --anew quorum  COMMIT mends a loss or a wrong record: the counts of both begin anew
@@ -150,10 +151,11 @@ class Ledger:
     def open_failures(self) -> list[Failure]:
         return [failure for failure in self.failures if not self.is_in_history(failure.mend)]
 
-    def next_scenario(self) -> str | None:
+    def next_scenario(self, chosen: list[str]) -> str | None:
         """Chooses the one that is furthest behind, so that a loss in any of them shows early."""
         failing = [failure.scenario for failure in self.open_failures()]
-        return min((it for it in self.unfinished() if failing.count(it) < OPEN_FAILURES_MAX), key=self.progress, default=None)
+        due = [it for it in self.unfinished() if it in (chosen or SCENARIOS) and failing.count(it) < OPEN_FAILURES_MAX]
+        return min(due, key=self.progress, default=None)
 
     def passes(self) -> bool:
         return not self.unfinished() and not self.open_failures()
@@ -258,10 +260,16 @@ class Search:
             print(f"{scenario} from seed {first}: {summed[0]}", flush=True)
 
 
-def run(ledger: Ledger) -> bool:
-    if ledger.next_scenario():
+def require_scenarios(names: list[str]) -> None:
+    if unknown := set(names) - set(SCENARIOS):
+        sys.exit(f"no scenario is called {' or '.join(sorted(unknown))}; `.ci/seeds.py status` lists them")
+
+
+def run(ledger: Ledger, chosen: list[str]) -> bool:
+    require_scenarios(chosen)
+    if ledger.next_scenario(chosen):
         search = Search(ledger)
-        while not search.is_interrupted and (scenario := ledger.next_scenario()):
+        while not search.is_interrupted and (scenario := ledger.next_scenario(chosen)):
             search.run_range(scenario)
     return show_status(ledger)
 
@@ -270,8 +278,7 @@ def record_mend(ledger: Ledger, kind: str, commit: str, names: list[str], anew: 
     if not is_ancestor(commit, "HEAD"):
         sys.exit(f"the mend must be HEAD or an earlier commit, and {commit} is not")
     mend = git("rev-parse", f"{commit}^{{commit}}")
-    if unknown := set(anew) - set(SCENARIOS):
-        sys.exit(f"no scenario is called {' or '.join(sorted(unknown))}; `.ci/seeds.py status` lists them")
+    require_scenarios(anew)
     if unknown := set(names) - {failure.name for failure in ledger.failures}:
         sys.exit(f"no failed seed is called {' or '.join(sorted(unknown))}; `.ci/seeds.py status` lists the open ones")
     mended = [failure for failure in ledger.failures if failure.name in names]
@@ -291,7 +298,7 @@ def record_mend(ledger: Ledger, kind: str, commit: str, names: list[str], anew: 
 def main() -> bool:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     jobs = parser.add_subparsers(dest="job", required=True)
-    jobs.add_parser("run")
+    jobs.add_parser("run").add_argument("scenarios", nargs="*")
     jobs.add_parser("status")
     stall, loss = jobs.add_parser("stall"), jobs.add_parser("loss")
     for job, seeds in (stall, "+"), (loss, "*"):
@@ -309,7 +316,7 @@ def main() -> bool:
     except BlockingIOError:
         sys.exit("a search runs in this checkout: wait for it, or interrupt it")
     if options.job == "run":
-        return run(Ledger(record))
+        return run(Ledger(record), options.scenarios)
     record_mend(Ledger(record), options.job, options.commit, options.seeds, options.anew.split(",") if options.job == "loss" else [])
     return True
 

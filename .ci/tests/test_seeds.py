@@ -64,6 +64,11 @@ class Seeds(Repository):
         self.assertEqual(self.search(), [])
         self.assertEqual(self.read("target/builds"), "search\n")
 
+    def test_named_scenarios_run_alone(self):
+        self.assertEqual(self.search(1, ".ci/seeds.py run quorum far"), ["quorum", "far", "quorum"])
+        self.assertEqual(self.search(1, ".ci/seeds.py run quorom"), [])
+        self.assertIn("no scenario is called quorom", self.output)
+
     def test_one_seed_or_second_too_few_is_not_enough(self):
         self.write("target/on-space", "echo 9999 seeds in 600.0 s, 1.0 simulated hours; exit")
         self.write("target/on-far", "echo 999999 seeds in 599.0 s, 1.0 simulated hours; exit")
