@@ -23,8 +23,9 @@ pub struct EmbeddedArgs {
     /// Open loop: poll for the last 100 us before a record is due, for exact times at the cost of CPU
     #[arg(long, requires = "rate")]
     pub spin: bool,
-    /// Measure a thread that polls a polling shard, beside two bare threads: one record in flight, at most --rate a
-    /// second [default: 50k], with `highwater.durability=replicated` unless it is given. Writes no page
+    /// Measure a thread that polls a polling shard, beside two bare threads: one record of up to 64KiB in flight, at
+    /// most --rate a second [default: 50k], with `highwater.durability=replicated` unless it is given.
+    /// Writes no page
     #[arg(long, conflicts_with_all = ["spin", "in_flight", "threads", "reader", "client", "rival", "rounds", "nodes"])]
     #[arg(conflicts_with_all = ["partitions", "spread", "fault", "config", "cluster", "out", "label"])]
     #[arg(conflicts_with_all = ["leader", "peer_set"])]

@@ -495,7 +495,7 @@ impl Engine {
         self.running.close()
     }
 
-    /// Sets how long a stop waits for the handles. The default is 10 s.
+    /// Sets how long a stop waits for the handles. The default is 10 s. The node's own stop follows that wait.
     pub fn set_stop_timeout(&self, time: Duration) {
         self.env.stop.set_timeout(time);
     }
