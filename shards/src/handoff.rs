@@ -70,7 +70,7 @@ pub struct ShardPlacements {
     pub(crate) disputed: BTreeMap<PartitionId, DisputedLog>,
     /// The partitions that have other replicas, according to the node's metadata.
     pub(crate) replicated: BTreeSet<PartitionId>,
-    /// The arrivals that begin in the journal. Their checkpoint has left them out because they were empty, not lost them.
+    /// The arrivals that begin in the journal. Their checkpoint lacks them because they were empty or dropped, not lost.
     pub(crate) in_journal: BTreeSet<PartitionId>,
 }
 

@@ -208,6 +208,14 @@ pub struct Lsn {
 impl Lsn {
     /// The position before every journal entry.
     pub const ZERO: Self = Self { chunk: 0, entry: 0 };
+
+    /// Returns the last position before that of an entry.
+    pub(crate) fn previous(self) -> Self {
+        match self.entry.checked_sub(1) {
+            Some(entry) => Self { entry, ..self },
+            None => Self { chunk: self.chunk - 1, entry: u32::MAX },
+        }
+    }
 }
 
 #[cfg(test)]

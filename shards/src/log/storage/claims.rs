@@ -217,16 +217,16 @@ impl<F: NodeFiles> LogClaims<'_, F> {
             }
         }
         for (shard, mut unclaimed) in (0..).map(ShardId).zip(unclaimed) {
+            let mut unstated = self.unstated_arrivals(shard);
             // A log that is younger than the checkpoint shows up in the journal, and most do so early.
             let mut replay = self.replay(shard);
-            while let Some((partition, lsn, entry)) =
-                replay.next(self.files, if unclaimed.is_empty() { probe_bytes } else { u64::MAX })
-            {
-                if unclaimed.remove(&partition)
-                    && matches!(entry, JournalEvent::Replayed { base: Offset::ZERO, .. })
-                    && self.arrival(partition).is_some_and(|arrival| lsn > arrival.since.lsn)
-                {
-                    self.homes.in_journal.insert(partition);
+            while let Some((partition, lsn, entry)) = replay.next(
+                self.files,
+                if unclaimed.is_empty() && unstated.is_empty() { probe_bytes } else { u64::MAX },
+            ) {
+                unclaimed.remove(&partition);
+                if unstated.contains(&partition) && self.begins_in_journal(partition, lsn, &entry) {
+                    unstated.remove(&partition);
                 }
                 let is_news = self.all.get(&(partition, shard)).is_none_or(|claim| lsn > claim.lsn);
                 if is_news && self.homes.of(partition).is_some() && !self.expects(partition, shard) {
@@ -236,6 +236,30 @@ impl<F: NodeFiles> LogClaims<'_, F> {
             doubted.extend(unclaimed.into_iter().filter(|&partition| self.files.has_segments(partition)));
         }
         doubted
+    }
+
+    /// Returns the logs that have arrived at `shard`, and whose state neither their note nor its checkpoint has.
+    fn unstated_arrivals(&self, shard: ShardId) -> BTreeSet<PartitionId> {
+        let is_unstated = |&partition: &PartitionId| {
+            self.arrival(partition).is_some_and(|arrival| arrival.shard == shard && arrival.state.is_none())
+                && self.all.get(&(partition, shard)).is_none_or(|claim| claim.kind == LogClaimKind::Departed)
+        };
+        self.homes.arrivals.keys().copied().filter(is_unstated).collect()
+    }
+
+    /// Returns whether an arrived log begins anew at this entry. Recovery then needs nothing from before it.
+    fn begins_in_journal(&mut self, partition: PartitionId, lsn: Lsn, entry: &JournalEvent) -> bool {
+        let since = &mut self.homes.arrivals.get_mut(&partition).expect("it has arrived").since.lsn;
+        let is_beginning = matches!(
+            entry,
+            JournalEvent::Replayed { base: Offset::ZERO, .. }
+                | JournalEvent::ReplayedNote { note: Note::Dropped, .. }
+        );
+        if !is_beginning || lsn <= *since {
+            return false;
+        }
+        *since = lsn.previous();
+        self.homes.in_journal.insert(partition)
     }
 
     fn replay(&self, shard: ShardId) -> ReadOnlyReplay {

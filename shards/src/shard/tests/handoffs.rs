@@ -346,6 +346,43 @@ fn a_crash_while_a_replica_that_has_moved_is_dropped_starts_no_dispute() {
     assert_eq!((homes.of(partition(0)), homes.disputed.len()), (Some(ShardId(1)), 0));
 }
 
+/// The note loses its state when the replica is taken away, and no checkpoint has had the log yet.
+#[test]
+fn a_crash_after_an_arrival_was_dropped_and_added_again_rebuilds_no_log() {
+    for has_stayed_before in [false, true] {
+        let [mut home, mut other] =
+            [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+        home.assign(0, Some(NODE), 0, PartitionConfig::default());
+        write(&mut home, 0);
+        if has_stayed_before {
+            hand_off(&mut home, &mut other);
+            hand_off(&mut other, &mut home);
+        }
+        let checkpoint = other.files[&FileName::Checkpoint].clone();
+        let note = HandoffNote { state: None, ..hand_off(&mut home, &mut other) };
+        write(&mut other, 1);
+        other.delta(Vec::new(), vec![partition(0)]);
+        rest(&mut other);
+        other.assign(0, Some(NODE), 1, PartitionConfig::default());
+        write(&mut other, 0);
+        other.handle(Input::Control(FromControl::Repair(ShardCommand::Verify)));
+        let journal =
+            other.files.clone().into_iter().filter(|(file, _)| matches!(file, FileName::Journal(_)));
+        rest(&mut other);
+        other.files.extend(journal.chain([(FileName::Checkpoint, checkpoint)]));
+
+        let mut files = [home.files, other.files];
+        let homes = check_homes(homes_with(note), 2, &mut files, |_| 3);
+        let [_, own] = files;
+        let mut rig = start(1, own, homes);
+        let replicas = &rig.shard.replicas;
+        assert!(!replicas.partitions[replicas.slot(partition(0)).unwrap()].trust.is_rebuilt());
+        rig.assign(0, Some(NODE), 2, PartitionConfig::default());
+        write(&mut rig, 1);
+        assert_eq!(rig.shard.snapshot().repair.replicas, []);
+    }
+}
+
 /// A checkpoint leaves out a log that was truncated to nothing, and the note of its arrival has no state by then.
 #[test]
 fn an_arrival_whose_records_are_all_in_the_journal_is_not_taken_for_lost() {

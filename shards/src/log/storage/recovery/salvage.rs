@@ -229,12 +229,8 @@ pub(super) fn rewind(applier: &mut Applier<'_>, slot: Slot, end: Offset, lsn: Ls
     if log.end <= end {
         return;
     }
-    let before = match lsn.entry.checked_sub(1) {
-        Some(entry) => Lsn { entry, ..lsn },
-        None => Lsn { chunk: lsn.chunk - 1, entry: u32::MAX },
-    };
     let note = Note::Truncated { end };
-    applier.apply_note(slot, before.max(log.last), note);
+    applier.apply_note(slot, lsn.previous().max(log.last), note);
     let log = applier.core.logs.get_mut(slot).expect("the caller found it");
     log.notes.back_mut().expect("it was just added").is_inferred = true;
     if applier.core.is_repair_enabled && !is_noted {
