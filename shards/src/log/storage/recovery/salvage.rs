@@ -50,6 +50,8 @@ impl LogReplayState {
     pub fn on_note(&mut self, note: Note) {
         if let Note::Truncated { end } = note {
             (self.committed, self.epoch) = (self.committed.min(end), None);
+            // Checkpoints leave an emptied log out, so its replay may begin at any of its former records.
+            self.has_been_away &= end > Offset::ZERO;
         }
     }
 }

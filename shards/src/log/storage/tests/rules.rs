@@ -406,6 +406,28 @@ fn missing_records_are_refused_or_cut_off_as_configured() {
     }
 }
 
+/// The checkpoint leaves it out, and the replay begins within its former records.
+#[test]
+fn log_that_was_emptied_is_not_rebuilt_after_a_crash() {
+    let mut config = small_config();
+    config.journal.on_damage = OnDamage::Repair;
+    let mut rig = Rig::with(config, 1);
+    rig.recover();
+    for _ in 0..30 {
+        rig.append(0, 3_000, Urgency::Sync).unwrap();
+        rig.rest();
+    }
+    rig.truncate(0, Offset::ZERO);
+    rig.rest();
+    rig.storage.agenda.checkpoint.need();
+    rig.rest();
+    rig.crash(false);
+    rig.storage.core.is_repair_enabled = true;
+    rig.recover();
+    let slot = rig.storage.slot(partition(0)).expect("the replay has met it");
+    assert!(!rig.storage.core.logs.get(slot).unwrap().is_rebuilt && rig.storage.damage(slot).is_none());
+}
+
 #[test]
 fn log_that_was_emptied_stays_so_without_a_checkpoint() {
     for seed in 0..20 {
