@@ -107,7 +107,7 @@ fn a_flipped_bit_of_the_header_neither_hides_an_earlier_file_nor_makes_one() {
         walk.on_read(Ok(file.into())).unwrap();
         matches!(walk.step(&history), SegmentWalkStep::Gap(gap) if !gap.is_empty())
     };
-    assert!((0..48).all(|at| is_hole(8, at)));
+    assert!((0..64).all(|at| is_hole(8, at)));
     assert!((0..64).all(|at| !is_hole(7, at)));
 }
 

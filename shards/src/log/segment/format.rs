@@ -130,12 +130,13 @@ impl SegmentHeader {
         if header.name == *name { Ok(header) } else { Err(BadHeader::OtherFile) }
     }
 
-    /// Whether `bytes` begin with the header of a file that was begun before this one, even if that header is damaged.
+    /// Whether `bytes` begin with the header of a file that was begun before this one, or is too damaged to show that it
+    /// was not.
     pub(in crate::log) fn succeeds(&self, bytes: &[u8]) -> bool {
         let Some(other) = bytes.first_chunk::<SEGMENT_HEADER_BYTES>() else { return false };
         let begun_ms = i64::from_be_bytes(field(other, 48));
-        // With this header's CRC only the time is damaged, and zeros say nothing.
-        begun_ms < self.begun_ms && begun_ms != 0 && other[4..8] != self.to_bytes()[4..8]
+        let is_own = begun_ms == self.begun_ms || other[4..8] == self.to_bytes()[4..8];
+        !is_own && (begun_ms < self.begun_ms || Self::parse(other).is_err())
     }
 }
 
