@@ -446,15 +446,16 @@ impl StorageRecovery {
             applier.core.logs.get_mut(slot).expect("it was just found").end = base;
             salvage::assume_leading_hole(applier, slot, base);
         }
+        let is_noted = lsn <= self.replayed(slot).noted;
         if applier.core.salvages() {
             let epoch = LeaderEpoch::from_wire(header.leader_epoch);
-            if !is_first {
+            // The checkpoint knows the log up to `noted`, and may have released batches that a truncation takes back.
+            if !is_first && !is_noted {
                 let end = applier.core.logs.get(slot).expect("it was just found").end;
                 self.check_continuity(slot, end, base, epoch);
             }
             self.bridge_gap(applier, slot, base, epoch, lsn);
         }
-        let is_noted = lsn <= self.replayed(slot).noted;
         let log = applier.core.logs.get(slot).expect("it was just found");
         let (end, next) = (log.end, base.plus(header.offsets()));
         // After a compacted segment a gap is no damage. An earlier rebuild may have

@@ -428,6 +428,34 @@ fn log_that_was_emptied_is_not_rebuilt_after_a_crash() {
     assert!(!rig.storage.core.logs.get(slot).unwrap().is_rebuilt && rig.storage.damage(slot).is_none());
 }
 
+/// The truncation takes batches out of memory, so the checkpoint releases some of them, and the replay meets the others.
+#[test]
+fn log_whose_checkpoint_has_overtaken_a_truncation_is_not_rebuilt_after_a_crash() {
+    for batches in 2..40 {
+        let mut config = small_config();
+        config.journal.on_damage = OnDamage::Repair;
+        let mut rig = Rig::with(config, 1);
+        rig.recover();
+        for _ in 0..batches {
+            rig.append(0, 300, Urgency::Sync).unwrap();
+            rig.rest();
+        }
+        rig.storage.agenda.checkpoint.need();
+        rig.truncate(0, Offset(1));
+        rig.rest();
+        rig.crash(false);
+        rig.storage.core.is_repair_enabled = true;
+        rig.recover();
+        let slot = rig.storage.slot(partition(0)).unwrap();
+        let log = rig.storage.core.logs.get(slot).unwrap();
+        assert_eq!(
+            (log.end, log.is_rebuilt, rig.storage.damage(slot)),
+            (Offset(1), false, None),
+            "{batches}"
+        );
+    }
+}
+
 #[test]
 fn log_that_was_emptied_stays_so_without_a_checkpoint() {
     for seed in 0..20 {
