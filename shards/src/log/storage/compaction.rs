@@ -443,7 +443,7 @@ fn on_compacted(
     log.compaction.paused_until =
         now + Duration::from_secs((generation / GENERATIONS_PER_PAUSE_SECOND).into());
     // Consumers would otherwise receive records that compaction has removed, as long as these are in memory.
-    log.tail.evict_compacted(done.cleaned);
+    log.tail.evict_before(done.cleaned);
     let partition = log.partition;
     for (&name, &end) in done.replaced.iter().zip(&ends) {
         core.reader.forget(name);

@@ -18,6 +18,7 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId, ShardId};
 use crate::log::checkpoint::Damage;
 use crate::log::disk::{DiskPurpose, FolderName};
 use crate::log::journal::Marker;
+use crate::log::stored_epochs::StoredEpochs;
 use crate::log::{Lsn, Note, Slot};
 use crate::stats::{JournalStats, StorageStats};
 use crate::time::Instant;
@@ -412,6 +413,21 @@ impl Storage {
     /// Returns how many checks are to be made without delay, and how many bytes all checks have read.
     pub(crate) fn scrub_progress(&self) -> (u64, u64) {
         self.scrubber.progress(&self.agenda)
+    }
+
+    /// Drops the log from memory if a batch there contradicts `epochs`, since only reads of segments are checked (rule
+    /// R62). Returns `false` if such a batch must stay, because it is in no segment yet.
+    pub(crate) fn evict_foreign(&mut self, slot: Slot, epochs: &[(LeaderEpoch, Offset)]) -> bool {
+        let Some(log) = self.core.logs.get_mut(slot) else { return true };
+        let epochs = StoredEpochs(epochs.to_vec());
+        if log.tail.unmoved().any(|batch| epochs.excludes(&batch.bytes)) {
+            self.agenda.moves.schedule_move(&mut self.core, slot);
+            return false;
+        }
+        if log.tail.iter_from(0).any(|batch| epochs.excludes(&batch.bytes)) {
+            log.tail.evict_before(log.end);
+        }
+        true
     }
 
     /// Has the segment checked in which a read has met a batch of another history at `offset`. Returns the read's fault.

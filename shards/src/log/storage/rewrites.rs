@@ -396,7 +396,7 @@ fn replace_segment(
     // The supplier may have compacted less.
     log.compaction.dirty_from(new.base);
     // The batches in memory may have the hole between them.
-    log.tail.evict_compacted(new.end);
+    log.tail.evict_before(new.end);
     damages.change(core, agenda, slot, |damage| damage.remove(new.base..new.end));
     agenda.retention.schedule(core, slot);
 }

@@ -22,6 +22,8 @@ pub(super) enum ReplicationTimer {
     Summary,
     /// Ends an elected replica's wait for answers, or repeats its request to pass the lead on.
     Candidate(Slot),
+    /// Asks the leader again for the epochs that a rebuilt log could not take yet.
+    Epochs(Slot),
     /// Tries again to begin a log where its history ends.
     Continue(Slot),
     /// Passes on the lead of a replica whose hole was not repaired at once.

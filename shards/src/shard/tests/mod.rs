@@ -127,6 +127,7 @@ struct Rig {
     free_bytes: u64,
     /// Whether writes of the journal find no space.
     is_journal_full: bool,
+    are_segments_full: bool,
     answers: Vec<(u64, Answer)>,
     outputs: Vec<Output<Echo>>,
     tokens: u64,
@@ -182,6 +183,7 @@ impl Rig {
             has_slow_syncs: false,
             free_bytes: u64::MAX,
             is_journal_full: false,
+            are_segments_full: false,
             answers: vec![],
             outputs: vec![],
             tokens: 0,
@@ -228,6 +230,9 @@ impl Rig {
                 result: Ok(trial_bytes.map(|_| DiskRoom::reported(self.free_bytes))),
             },
             DiskOp::Write { op, parts, .. } if self.is_journal_full => DiskEvent::Unwritten { op, parts },
+            DiskOp::Put { op, .. } if self.are_segments_full => {
+                DiskEvent::Written { op, result: Err(DiskError::NoSpace) }
+            }
             op => do_disk(&mut self.files, op),
         }
     }

@@ -121,11 +121,11 @@ impl Tail {
         }
     }
 
-    /// Drops the in-memory batches before offset `end`, because compaction has rewritten them on disk. Batches that are
-    /// not yet in a segment stay.
+    /// Drops the in-memory batches before offset `end`, such as those that compaction has rewritten on disk. Batches
+    /// that are not yet in a segment stay.
     ///
     /// The shard's memory accounting does not shrink until normal eviction reaches the dropped batches.
-    pub fn evict_compacted(&mut self, end: Offset) {
+    pub fn evict_before(&mut self, end: Offset) {
         let count = self.batches.partition_point(|batch| batch.next <= end).min(self.moved);
         (0..count).for_each(|_| drop(self.batches.pop_front()));
         self.moved -= count;

@@ -16,7 +16,7 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{EpochsResponse, Handle, RepairMessage};
 use crate::trust::TrustTransition;
 
-/// The time after which a candidate asks again.
+/// The time after which a replica asks again.
 const REQUEST_RETRY: Duration = Duration::from_millis(500);
 
 /// The epochs that have just arrived on a subscription.
@@ -37,11 +37,24 @@ impl ShardReplication {
         }
     }
 
-    /// Ends the guess of a rebuilt log, whose last record is in the log with these `epochs`.
-    pub(super) fn confirm(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
+    pub(super) fn on_leader_epochs(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
         if !replicas.partitions[slot].trust.is_rebuilt() {
             return;
         }
+        match replicas.storage.evict_foreign(slot, &epochs.starts) {
+            true => self.confirm(replicas, slot, epochs),
+            false => self.core.timers.set(ReplicationTimer::Epochs(slot), self.core.now + REQUEST_RETRY),
+        }
+    }
+
+    pub(super) fn ask_leader_again(&mut self, replicas: &mut Replicas, slot: Slot) {
+        if self.following.subscription(slot).is_some() {
+            self.ask_leader_for_epochs(replicas, slot);
+        }
+    }
+
+    /// Ends the guess of a rebuilt log, whose last record is in the log with these `epochs`.
+    fn confirm(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
         self.adopt(replicas, slot, epochs, epochs.end);
         replicas.partitions[slot].forget_join();
         replicas.change_trust(slot, TrustTransition::Confirmed);
@@ -59,7 +72,8 @@ impl ShardReplication {
         told: Option<ToldEpochs<'_>>,
     ) {
         // A log with a hole tells only some of its epochs.
-        let epochs = self.epochs_of(source, slot, told).filter(|epochs| epochs.end >= source.asked.offset);
+        let epochs =
+            self.epochs_of(replicas, source, slot, told).filter(|epochs| epochs.end >= source.asked.offset);
         let Some(epochs) = epochs else { return };
         let Some(end) = replicas.partitions[slot].divergence_from(epochs) else {
             self.confirm(replicas, slot, epochs);
@@ -81,7 +95,7 @@ impl ShardReplication {
         told: Option<ToldEpochs<'_>>,
     ) -> bool {
         let Some(source) = self.candidacies.corrector(&self.core, replicas, slot) else { return true };
-        let Some(epochs) = self.epochs_of(source, slot, told) else { return false };
+        let Some(epochs) = self.epochs_of(replicas, source, slot, told) else { return false };
         let has_changed = self.adopt(replicas, slot, epochs, replicas.partitions[slot].shared_end(epochs));
         // The log that has won is no longer this one, so the candidate decides anew.
         if has_changed {
@@ -90,9 +104,10 @@ impl ShardReplication {
         !has_changed
     }
 
-    /// Returns the epochs of `source` if it has just told them, and asks for them otherwise.
+    /// Returns the epochs of `source` if it has just told them and the log can take them. Asks for them otherwise.
     fn epochs_of<'a>(
         &mut self,
+        replicas: &mut Replicas,
         source: HeldSubscription,
         slot: Slot,
         told: Option<ToldEpochs<'a>>,
@@ -102,7 +117,7 @@ impl ShardReplication {
         if epochs.is_none() {
             self.core.send_repair(source.id(), RepairMessage::EpochsRequest);
         }
-        epochs
+        epochs.filter(|epochs| replicas.storage.evict_foreign(slot, &epochs.starts))
     }
 
     /// Takes `epochs` for the offsets before `end`. Returns whether they contradict the log's own.

@@ -387,7 +387,9 @@ impl ShardReplication {
                 following.on_leader_offsets(core, repairs, replicas, slot, leader, offsets)
             }
             (RepairMessage::EpochsRequest, Some(slot)) => send_epochs(core, replicas, slot, leader),
-            (RepairMessage::EpochsResponse(epochs), Some(slot)) => self.confirm(replicas, slot, &epochs),
+            (RepairMessage::EpochsResponse(epochs), Some(slot)) => {
+                self.on_leader_epochs(replicas, slot, &epochs)
+            }
             (RepairMessage::ResetLog | RepairMessage::BelowFloor(_), _) | (_, None) => {}
         }
         Ok(())

@@ -148,6 +148,7 @@ impl ShardReplication {
                 ReplicationTimer::Lag => self.isr_proposals.check_lag(core, health, replicas),
                 ReplicationTimer::Summary => core.log_summary(replicas.shard),
                 ReplicationTimer::Candidate(slot) => self.decide(replicas, slot),
+                ReplicationTimer::Epochs(slot) => self.ask_leader_again(replicas, slot),
                 ReplicationTimer::Resign(slot) => {
                     self.candidacies.resign_if_damaged(core, &self.leading, replicas, slot)
                 }
