@@ -120,6 +120,11 @@ impl ReplicaRepair {
                 && log.removal.has_lost_tombstones(log.offsets.start, log.cleaned, log.holes))
     }
 
+    /// Whether the segment under way would hide tombstones that were found to be lost since it was begun.
+    pub fn fills_stale_log(&self, log: &LogCondition<'_>) -> bool {
+        ![RepairPhase::Idle, RECOPYING].contains(&self.phase) && self.is_stale(log)
+    }
+
     /// Returns the offset from which the log is to be read now, for its producers and transactions. Call
     /// [`Self::on_derived`] when that read has ended.
     pub fn poll_derive(&mut self, log: &LogCondition<'_>) -> Option<Offset> {

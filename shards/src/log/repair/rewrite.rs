@@ -73,6 +73,10 @@ impl SegmentRewrite {
         self.replaces.is_some() && self.walk.is_none()
     }
 
+    pub fn is_fill(&self) -> bool {
+        self.walk.is_some()
+    }
+
     /// Begins a segment `name` for offsets up to `end` that no file holds.
     pub fn of_gap(name: SegmentName, end: Offset, bytes_max: u64, begun_ms: i64) -> Self {
         Self {

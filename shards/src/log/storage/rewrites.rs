@@ -317,7 +317,13 @@ impl Rewriter {
                     Some(batch) => {
                         self.supply(core, damages, scrubber, batch).unwrap_or_else(|_| self.cancel(core))
                     }
-                    None => core.events.push_back(StorageEvent::Repair(slot, RepairEvent::Wanted(range))),
+                    None => {
+                        // The walk may be the first to find what the segment lacks.
+                        if rewriting.job.is_fill() {
+                            damages.add_hole(core, agenda, slot, range.clone());
+                        }
+                        core.events.push_back(StorageEvent::Repair(slot, RepairEvent::Wanted(range)));
+                    }
                 }
             }
             RewriteStep::Done(new) => {

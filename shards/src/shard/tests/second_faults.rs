@@ -91,6 +91,10 @@ fn a_second_hole_is_no_reason_to_copy_the_log_anew_even_after_a_restart() {
 
 /// Returns a cluster in which B has a hole where a tombstone was that only the others have applied.
 fn with_a_lost_tombstone() -> World {
+    with_a_tombstone_lost_by(InjectedDamage::Record)
+}
+
+fn with_a_tombstone_lost_by(damage: InjectedDamage) -> World {
     let mut world = World::new(RecordLocation::Compacted, 0);
     world.uncompacted.insert(B);
     world.publish();
@@ -107,9 +111,16 @@ fn with_a_lost_tombstone() -> World {
     world.reassign(&ALL);
     world.start_up(&[B]);
     world.pass(3 * SECOND);
-    world.damage_segment(B, "m=beside", InjectedDamage::Record);
+    world.damage_segment(B, "m=beside", damage);
     world.direct(B, ShardCommand::Verify);
     world
+}
+
+/// The check of the folder only says which segment is to be written anew, and its repair finds what it lacks.
+#[test]
+fn a_lost_tombstone_that_only_the_repair_finds_brings_no_key_back() {
+    let table: Vec<&str> = TABLE.into_iter().chain(["m=beside"]).collect();
+    with_a_tombstone_lost_by(InjectedDamage::Removed).assert_table(&table);
 }
 
 #[test]

@@ -7,11 +7,12 @@ use super::super::core::ReplicationCore;
 use super::super::fill::fill;
 use super::super::supplying::SUPPLY_BYTES;
 use super::super::timer::ReplicationTimer;
-use super::{Repairs, Suppliers};
+use super::{Repairs, Suppliers, facts};
 use crate::batch;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};
+use crate::partition::repair::RepairSource;
 use crate::round_trip::slack_for_bytes;
 use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 use crate::sort;
@@ -65,6 +66,11 @@ impl Repairs {
     ) -> Option<MissingRange> {
         let Suppliers { leader, leading, candidacies } = suppliers;
         let partition = replicas.partitions.get(slot)?;
+        let log = facts(replicas, slot, RepairSource::None);
+        if self.all.get(&slot).is_some_and(|repair| repair.fills_stale_log(&log)) {
+            replicas.storage.cancel_rewrite();
+            return None;
+        }
         let is_best = candidacies.is_best(slot);
         let answers = candidacies.answers(slot).iter().filter(|_| is_best);
         let mut others: Vec<_> =
