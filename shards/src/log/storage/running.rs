@@ -655,6 +655,7 @@ impl Storage {
             }
         }
         self.end_disputes(&placements);
+        self.open_lost_logs(&placements);
         self.agenda.evacuator.on_recovered(&self.core);
         (report.logs, report.segments) = (self.core.logs.live_count() as u64, self.core.counts.segments);
         let LostLogs { with_journal, with_checkpoint } = self.damages.lost_logs;
@@ -668,6 +669,20 @@ impl Storage {
             self.unreported = Some(Box::new(report));
         } else {
             self.core.events.push_back(StorageEvent::Recovered(Box::new(report)));
+        }
+    }
+
+    /// Opens the logs that may have been lost as a whole, so that the next checkpoint stores the doubt (rule R58).
+    fn open_lost_logs(&mut self, homes: &ShardPlacements) {
+        let LostLogs { with_journal, with_checkpoint } = self.damages.lost_logs;
+        for (&partition, &shard) in homes.placed.iter().filter(|_| with_journal || with_checkpoint) {
+            if shard != self.core.config.journal.shard || self.slot(partition).is_some() {
+                continue;
+            }
+            let slot = self.open(partition);
+            self.mark_tail_suspect(slot, with_journal);
+            self.set_rebuilt(slot, with_checkpoint);
+            self.core.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
         }
     }
 

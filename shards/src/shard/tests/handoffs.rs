@@ -181,6 +181,31 @@ fn a_log_that_has_only_the_note_of_its_arrival_is_rebuilt_since_it_may_have_move
     assert!(is_rebuilt_from(home.files, homes_with(note)));
 }
 
+/// The first recovery finds nothing of the log, and its checkpoint leaves the damage behind.
+#[test]
+fn a_log_that_is_lost_stays_in_doubt_although_its_node_restarts_before_any_assignment() {
+    let mut rig = start(0, Files::new(), ShardPlacements::default());
+    rig.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut rig, 0);
+    let homes = ShardPlacements::new([(partition(0), ShardId(0))].into(), BTreeMap::new());
+    rig.assign(1, Some(NODE), 0, PartitionConfig::default());
+    rig.append(1, Acks::All, batch("later"));
+    rest(&mut rig);
+    let mut files = rig.files;
+    files.retain(|file, _| matches!(file, FileName::Journal(_)));
+    let (at, journal) = files.values_mut().find_map(|bytes| Some((find(bytes, "record")?, bytes))).unwrap();
+    journal[at / 512 * 512 + 8] ^= 1;
+
+    rig = start(0, files, homes.clone());
+    rig.handle(Input::Control(FromControl::Stop { deadline: Duration::from_secs(30) }));
+    rest(&mut rig);
+    rig = start(0, rig.files, homes);
+    rig.assign(0, None, 1, PartitionConfig::default());
+    let slot = rig.shard.replicas.slot(partition(0)).unwrap();
+    let damage = rig.shard.replicas.storage.damage(slot);
+    assert!(damage.is_some_and(|damage| damage.is_tail_suspect));
+}
+
 /// A checkpoint waits until the journal is flushed as far as its departures, which an idle journal would never be again.
 #[test]
 fn a_departure_behind_the_lost_end_of_the_journal_holds_up_no_checkpoint() {
