@@ -88,7 +88,7 @@ impl Partition {
     }
 
     /// Forgets the producers together with their transactions, since a repeat is matched by both (rule R70).
-    pub(super) fn forget_derived(&mut self, start: Offset) {
+    pub(crate) fn forget_derived(&mut self, start: Offset) {
         self.producers = Producers::default();
         self.ledger.iter_mut().for_each(|ledger| ledger.clear(start));
     }

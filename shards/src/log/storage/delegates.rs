@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::damage::LostLogs;
 use super::handoff::DetachedLog;
+use super::log::TailBatch;
 use super::reads::ReadBound;
 use super::space::SpaceLevel;
 use super::{
@@ -415,16 +416,22 @@ impl Storage {
         self.scrubber.progress(&self.agenda)
     }
 
-    /// Drops the log from memory if a batch there contradicts `epochs`, since only reads of segments are checked (rule
-    /// R62). Returns `false` if such a batch must stay, because it is in no segment yet.
-    pub(crate) fn evict_foreign(&mut self, slot: Slot, epochs: &[(LeaderEpoch, Offset)]) -> bool {
+    /// Drops the log from memory if a batch there, before `end`, contradicts `epochs`, since only reads of segments are
+    /// checked (rule R63j). Returns `false` if such a batch must stay, because it is in no segment yet.
+    pub(crate) fn evict_foreign(
+        &mut self,
+        slot: Slot,
+        epochs: &[(LeaderEpoch, Offset)],
+        end: Offset,
+    ) -> bool {
         let Some(log) = self.core.logs.get_mut(slot) else { return true };
         let epochs = StoredEpochs(epochs.to_vec());
-        if log.tail.unmoved().any(|batch| epochs.excludes(&batch.bytes)) {
+        let is_foreign = |batch: &TailBatch| batch.base < end && epochs.excludes(&batch.bytes);
+        if log.tail.unmoved().any(is_foreign) {
             self.agenda.moves.schedule_move(&mut self.core, slot);
             return false;
         }
-        if log.tail.iter_from(0).any(|batch| epochs.excludes(&batch.bytes)) {
+        if log.tail.iter_from(0).any(is_foreign) {
             log.tail.evict_before(log.end);
         }
         true

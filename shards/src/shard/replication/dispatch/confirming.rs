@@ -41,7 +41,7 @@ impl ShardReplication {
         if !replicas.partitions[slot].trust.is_rebuilt() {
             return;
         }
-        match replicas.storage.evict_foreign(slot, &epochs.starts) {
+        match replicas.storage.evict_foreign(slot, &epochs.starts, epochs.end) {
             true => self.confirm(replicas, slot, epochs),
             false => self.core.timers.set(ReplicationTimer::Epochs(slot), self.core.now + REQUEST_RETRY),
         }
@@ -72,12 +72,19 @@ impl ShardReplication {
         told: Option<ToldEpochs<'_>>,
     ) {
         // A log with a hole tells only some of its epochs.
-        let epochs =
-            self.epochs_of(replicas, source, slot, told).filter(|epochs| epochs.end >= source.asked.offset);
+        let epochs = self.epochs_of(source, slot, told).filter(|epochs| epochs.end >= source.asked.offset);
         let Some(epochs) = epochs else { return };
         let Some(end) = replicas.partitions[slot].divergence_from(epochs) else {
-            self.confirm(replicas, slot, epochs);
-            return self.decide(replicas, slot);
+            // The epochs say nothing of what that log has deleted.
+            let partition = &replicas.partitions[slot];
+            let start = source.position().log_start.min(partition.log_end());
+            if (start <= partition.log_start() || replicas.adopt_peer_log_start(slot, start))
+                && replicas.storage.evict_foreign(slot, &epochs.starts, epochs.end)
+            {
+                self.confirm(replicas, slot, epochs);
+                self.decide(replicas, slot);
+            }
+            return;
         };
         if self.repairs.may_truncate(&self.core, replicas, slot, end, source.asked.leader_epoch)
             && cut(&self.core, replicas, slot, end)
@@ -95,8 +102,12 @@ impl ShardReplication {
         told: Option<ToldEpochs<'_>>,
     ) -> bool {
         let Some(source) = self.candidacies.corrector(&self.core, replicas, slot) else { return true };
-        let Some(epochs) = self.epochs_of(replicas, source, slot, told) else { return false };
-        let has_changed = self.adopt(replicas, slot, epochs, replicas.partitions[slot].shared_end(epochs));
+        let Some(epochs) = self.epochs_of(source, slot, told) else { return false };
+        let end = replicas.partitions[slot].shared_end(epochs);
+        if !replicas.storage.evict_foreign(slot, &epochs.starts, end) {
+            return false;
+        }
+        let has_changed = self.adopt(replicas, slot, epochs, end);
         // The log that has won is no longer this one, so the candidate decides anew.
         if has_changed {
             self.read_again(replicas, slot);
@@ -104,10 +115,9 @@ impl ShardReplication {
         !has_changed
     }
 
-    /// Returns the epochs of `source` if it has just told them and the log can take them. Asks for them otherwise.
+    /// Returns the epochs of `source` if it has just told them, and asks for them otherwise.
     fn epochs_of<'a>(
         &mut self,
-        replicas: &mut Replicas,
         source: HeldSubscription,
         slot: Slot,
         told: Option<ToldEpochs<'a>>,
@@ -117,7 +127,7 @@ impl ShardReplication {
         if epochs.is_none() {
             self.core.send_repair(source.id(), RepairMessage::EpochsRequest);
         }
-        epochs.filter(|epochs| replicas.storage.evict_foreign(slot, &epochs.starts))
+        epochs
     }
 
     /// Takes `epochs` for the offsets before `end`. Returns whether they contradict the log's own.
@@ -134,6 +144,8 @@ impl ShardReplication {
 
     fn read_again(&mut self, replicas: &mut Replicas, slot: Slot) {
         let start = replicas.partitions[slot].log_start();
+        // Batches that were deleted meanwhile can no longer be checked.
+        replicas.partitions[slot].forget_derived(start);
         if start < replicas.partitions[slot].log_end() {
             self.repairs.on_underived(replicas, slot, start);
         }

@@ -212,7 +212,14 @@ impl ShardReplication {
                 }
             }
             (RepairMessage::RangeRequest(want), Some(slot)) => supply(replicas, slot, from, want, true),
-            (RepairMessage::EpochsRequest, Some(slot)) => send_epochs(&mut self.core, replicas, slot, from),
+            (RepairMessage::EpochsRequest, Some(slot)) => {
+                // The epochs begin where the log does, so the follower must hear of that first (rule R63b).
+                if let Some(encoder) = self.core.streams.encoder_for(conn) {
+                    let ends = replicas.partitions[slot].read_ends();
+                    encoder.from_leader(FromLeader::Watermark { handle, ends });
+                }
+                send_epochs(&mut self.core, replicas, slot, from);
+            }
             (RepairMessage::EpochsResponse(epochs), _) => {
                 if let Some(slot) = self.candidacies.answered_by(from) {
                     self.decide_with(replicas, slot, Some((from, &epochs)));
