@@ -396,7 +396,7 @@ impl Checkpointer {
         let is_replaced = self.replaced.contains(&log.partition);
         // If a log was truncated to nothing, its folder must be synced before the journal
         // releases the truncation. Otherwise the removed segments could come back.
-        let lacks = damages.of(slot).is_some() || removed > Offset::ZERO || log.is_rebuilt;
+        let lacks = damages.of(slot).is_some() || removed > Offset::ZERO;
         let is_blank = log.is_blank() && !log.unsynced.folder && !lacks;
         // A rebuild knows nothing of a drop that the journal does not hold, and must find no gap in that log.
         let is_gone = log.dropped.is_some() || (log.is_hidden && log.unsynced.from.is_none());

@@ -263,6 +263,7 @@ impl LogHandoffs {
             grown: log.grown,
             compaction: log.compaction,
             stray_files: StrayFiles::CleanedUp,
+            has_arrived: true,
             ..fresh
         });
         removals.on_arrived(partition);

@@ -655,7 +655,7 @@ impl Storage {
             }
         }
         self.end_disputes(&placements);
-        self.open_lost_logs(&placements);
+        self.open_placed_logs(&placements);
         self.agenda.evacuator.on_recovered(&self.core);
         (report.logs, report.segments) = (self.core.logs.live_count() as u64, self.core.counts.segments);
         let LostLogs { with_journal, with_checkpoint } = self.damages.lost_logs;
@@ -672,17 +672,21 @@ impl Storage {
         }
     }
 
-    /// Opens the logs that may have been lost as a whole, so that the next checkpoint stores the doubt (rule R58).
-    fn open_lost_logs(&mut self, homes: &ShardPlacements) {
-        let LostLogs { with_journal, with_checkpoint } = self.damages.lost_logs;
-        for (&partition, &shard) in homes.placed.iter().filter(|_| with_journal || with_checkpoint) {
-            if shard != self.core.config.journal.shard || self.slot(partition).is_some() {
-                continue;
+    /// Opens the empty logs that the next checkpoint must record: arrivals, and those that may have been lost (rule R58).
+    fn open_placed_logs(&mut self, homes: &ShardPlacements) {
+        let (LostLogs { with_journal, with_checkpoint }, own) =
+            (self.damages.lost_logs, self.core.config.journal.shard);
+        for (&partition, _) in homes.placed.iter().filter(|&(_, &shard)| shard == own) {
+            let has_arrived = homes.arrivals.contains_key(&partition);
+            if self.slot(partition).is_none() && (has_arrived || with_journal || with_checkpoint) {
+                let slot = self.open(partition);
+                self.mark_tail_suspect(slot, with_journal);
+                self.set_rebuilt(slot, with_checkpoint);
+                self.core.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
             }
-            let slot = self.open(partition);
-            self.mark_tail_suspect(slot, with_journal);
-            self.set_rebuilt(slot, with_checkpoint);
-            self.core.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
+            if let Some(log) = self.slot(partition).and_then(|slot| self.core.logs.get_mut(slot)) {
+                log.has_arrived = has_arrived;
+            }
         }
     }
 

@@ -408,7 +408,35 @@ fn a_crash_after_an_arrival_was_dropped_and_added_again_rebuilds_no_log() {
     }
 }
 
-/// A checkpoint leaves out a log that was truncated to nothing, and the note of its arrival has no state by then.
+/// The database never hears that a checkpoint has the log, so the note keeps its state.
+#[test]
+fn an_arrival_that_was_truncated_to_nothing_stays_empty() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    let note = hand_off(&mut home, &mut other);
+    let (replicas, now) = (&mut other.shard.replicas, other.now);
+    let slot = replicas.slot(partition(0)).unwrap();
+    replicas.storage.truncate(now, slot, Offset::ZERO).unwrap();
+    replicas.partitions[slot].rewind(Offset::ZERO);
+    for restarts in 0..3 {
+        rest(&mut other);
+        other.handle(Input::Control(FromControl::Stop { deadline: Duration::from_secs(30) }));
+        rest(&mut other);
+        other = start(1, other.files, homes_with(note.clone()));
+        other.assign(0, None, 1, PartitionConfig::default());
+        let replicas = &other.shard.replicas;
+        assert_eq!(
+            replicas.storage.end(replicas.slot(partition(0)).unwrap()),
+            Some(Offset::ZERO),
+            "{restarts}"
+        );
+    }
+    other.assign(0, Some(NODE), 2, PartitionConfig::default());
+    write(&mut other, 0);
+}
+
+/// An earlier release's checkpoint leaves out a log that was truncated to nothing, and its note has no state by then.
 #[test]
 fn an_arrival_whose_records_are_all_in_the_journal_is_not_taken_for_lost() {
     let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));

@@ -69,6 +69,8 @@ pub(super) struct PartitionLog {
     /// Whether its epochs or its start are a guess. A checkpoint stores this as
     /// [`Damage::has_unconfirmed_epochs`](crate::log::checkpoint::Damage::has_unconfirmed_epochs).
     pub is_rebuilt: bool,
+    /// Whether it has come from another shard. The note of that handoff stands for a log that the checkpoint lacks.
+    pub has_arrived: bool,
     /// Whether other replicas can repair the log, so that older copies of its segments count as damage (rule R62).
     pub is_compared: bool,
     pub work: FileWork,
@@ -177,6 +179,7 @@ impl PartitionLog {
             unsynced: Unsynced::default(),
             stray_files: StrayFiles::Unknown,
             is_rebuilt: false,
+            has_arrived: false,
             is_compared: false,
             work: FileWork::default(),
             expiry: LogTimer::default(),
@@ -197,9 +200,11 @@ impl PartitionLog {
         SegmentName { partition: self.partition, base: segment.base, generation: segment.generation }
     }
 
-    /// Whether the log is empty at offset 0, with no pending changes. A checkpoint need not record such a log.
+    /// Whether the log is what recovery assumes of one that it does not find. A checkpoint need not record such a log.
     pub fn is_blank(&self) -> bool {
         self.end == Offset::ZERO
+            && !self.is_rebuilt
+            && !self.has_arrived
             && self.last == self.moved.lsn
             && self.segments.is_empty()
             && self.notes.is_empty()
