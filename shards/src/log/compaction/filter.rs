@@ -139,7 +139,7 @@ impl RecordFilter {
             return self.marker_retention(
                 header,
                 batch,
-                header_stays || frame.end() > self.removable,
+                header_stays || self.waits_for(header, frame.end()) > self.removable,
                 scratch,
             );
         }
@@ -151,6 +151,12 @@ impl RecordFilter {
         }
         self.try_retention(frame, batch, header_stays, is_behind_whole, scratch)
             .unwrap_or(BatchRetention::Whole)
+    }
+
+    /// Returns how far all replicas must have compacted before the tombstones or the marker of a batch may go. A
+    /// committed transaction has lost its records to later ones, which may lie anywhere in what earlier jobs have seen.
+    pub fn waits_for(&self, header: &BatchHeader, end: Offset) -> Offset {
+        if header.attributes.is_control() { end.max(self.dirty.start) } else { end }
     }
 
     /// Tracks which transactions still need their commit or abort marker. Call this for each batch that compaction

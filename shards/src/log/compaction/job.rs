@@ -63,7 +63,7 @@ pub struct Cleaning {
     /// The latest pending delete horizon among the batches that stay, and whether this job has set it. One that this
     /// job has set ranks higher, because an older one may stem from a longer `delete.retention.ms`.
     horizon: Option<(bool, i64)>,
-    /// The end of the first batch whose expired tombstones or marker stay for the sake of other replicas.
+    /// How far the other replicas must compact before the first expired tombstone or marker that stays for them may go.
     held: Option<Offset>,
     /// The remaining rate-limit budget, in bytes. It goes negative if a step overspends. The job then waits for more
     /// credit.
@@ -578,8 +578,9 @@ impl Cleaning {
         let is_set_now = frame.header.delete_horizon_ms().is_none();
         let pending_ms = header.delete_horizon_ms().filter(|&at_ms| is_set_now || at_ms > self.rule.now_ms);
         self.horizon = self.horizon.max(pending_ms.map(|at_ms| (is_set_now, at_ms)));
-        if header.delete_horizon_ms().is_some() && pending_ms.is_none() && frame.end() > self.rule.removable {
-            self.held.get_or_insert(frame.end());
+        let needed = self.rule.waits_for(&header, frame.end());
+        if header.delete_horizon_ms().is_some() && pending_ms.is_none() && needed > self.rule.removable {
+            self.held = Some(self.held.map_or(needed, |held| held.min(needed)));
         }
         output.add(batch, frame.base, frame.end(), max_timestamp_ms(&header, batch));
         if output.buffered_bytes() >= self.window_bytes {
