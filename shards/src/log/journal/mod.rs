@@ -91,6 +91,14 @@ impl Journal {
         }
     }
 
+    /// Tells recovery that the chunk `sequence` was flushed, so that an earlier end is damage.
+    pub(crate) fn expecting(mut self, sequence: u64) -> Self {
+        if let JournalPhase::Recovering(recovery) = &mut self.phase {
+            recovery.expect_chunk(sequence);
+        }
+        self
+    }
+
     fn running(&mut self) -> Option<&mut JournalWriter> {
         match self.phase {
             JournalPhase::Running => self.writer.as_deref_mut(),

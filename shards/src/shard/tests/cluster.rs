@@ -53,7 +53,7 @@ pub(super) struct Cluster {
     pub repairing: BTreeSet<NodeId>,
     /// Nodes that the others take for a release that repairs and knows no veto.
     pub before_level_10: BTreeSet<NodeId>,
-    /// Nodes that start with no room for segments.
+    /// Nodes that start with no room for segments and checkpoints.
     pub full: BTreeSet<NodeId>,
     pub scrub_every: Option<Duration>,
     /// The unflushed bytes from which nodes that start slow producers down.
@@ -129,7 +129,7 @@ impl Cluster {
         };
         let shard = shard.with_histories(super::tiers::HISTORIES).with_copies(super::copies::role);
         let mut rig = Rig::of(shard, files, self.now());
-        rig.are_segments_full = self.full.contains(&at.0);
+        rig.has_no_room = self.full.contains(&at.0);
         rig.run_disk();
         self.rigs.insert(at, rig);
     }

@@ -127,7 +127,8 @@ struct Rig {
     free_bytes: u64,
     /// Whether writes of the journal find no space.
     is_journal_full: bool,
-    are_segments_full: bool,
+    /// Whether segments and checkpoints find no space.
+    has_no_room: bool,
     answers: Vec<(u64, Answer)>,
     outputs: Vec<Output<Echo>>,
     tokens: u64,
@@ -183,7 +184,7 @@ impl Rig {
             has_slow_syncs: false,
             free_bytes: u64::MAX,
             is_journal_full: false,
-            are_segments_full: false,
+            has_no_room: false,
             answers: vec![],
             outputs: vec![],
             tokens: 0,
@@ -230,8 +231,11 @@ impl Rig {
                 result: Ok(trial_bytes.map(|_| DiskRoom::reported(self.free_bytes))),
             },
             DiskOp::Write { op, parts, .. } if self.is_journal_full => DiskEvent::Unwritten { op, parts },
-            DiskOp::Put { op, .. } if self.are_segments_full => {
+            DiskOp::Put { op, .. } if self.has_no_room => {
                 DiskEvent::Written { op, result: Err(DiskError::NoSpace) }
+            }
+            DiskOp::Replace { op, .. } if self.has_no_room => {
+                DiskEvent::Done { op, result: Err(DiskError::NoSpace) }
             }
             op => do_disk(&mut self.files, op),
         }

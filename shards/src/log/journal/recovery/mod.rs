@@ -89,7 +89,7 @@
 //! With `OnDamage::Truncate`, recovery cuts the log at the damage. The sequence numbers of the lost chunks are then
 //! reused, and the checkpoint names a position that no longer exists. The `storage` module must therefore replace the
 //! checkpoint before anything new is acknowledged. With `OnDamage::Repair`, the replay first goes on behind the damage
-//! (`salvage.rs`).
+//! (`salvage.rs`), and a lost end leaves a gap in the numbers.
 
 mod begin;
 mod end;
@@ -601,7 +601,7 @@ impl JournalRecovery {
         RecoveredJournal {
             journal: self.journal.unwrap_or(self.config.new_journal),
             incarnation: self.incarnation_seen + 1,
-            next_sequence: self.last.sequence + 1,
+            next_sequence: self.next_sequence(),
             files: FoundFiles { ready, begun, spares, oldest },
             end: at,
             unconfirmed: self.filled > self.confirmed,

@@ -3,6 +3,9 @@
 //! The scan behind the end of the valid data must first prove that the missing part had been flushed. A torn write is
 //! still cut. The replay then resumes at the first chunk whose header is whole. If that chunk fails only the CRCs of
 //! batches, just these batches are lost.
+//!
+//! If nothing follows the damage, the journal goes on with a gap in its numbers. Every later replay across that place
+//! then finds the damage again, whatever has been written since.
 
 use std::collections::VecDeque;
 
@@ -25,11 +28,25 @@ pub(super) struct Salvage {
     /// The first damage.
     pub cut: Option<JournalTruncation>,
     pub is_outdated: bool,
+    /// The last chunk that the checkpoint reflects, and that was therefore flushed.
+    pub checkpointed: u64,
 }
 
 impl JournalRecovery {
     fn salvages(&self) -> bool {
         self.config.on_damage == OnDamage::Repair
+    }
+
+    pub fn expect_chunk(&mut self, sequence: u64) {
+        self.salvage.checkpointed = sequence;
+    }
+
+    /// Returns the number of the first chunk that is written after this recovery.
+    pub(super) fn next_sequence(&self) -> u64 {
+        match self.salvages() && self.damaged {
+            true => self.salvage.checkpointed.max(self.last.sequence + 1) + 1,
+            false => self.last.sequence + 1,
+        }
     }
 
     /// Turns a read that the disk failed into one that returned zeros.
@@ -93,7 +110,8 @@ impl JournalRecovery {
         if !self.salvages() {
             return false;
         }
-        self.damaged |= is_over && self.is_cut_short(end.place);
+        self.damaged |=
+            is_over && (self.is_cut_short(end.place) || self.last.sequence < self.salvage.checkpointed);
         // Before the first chunk, only the whole scan shows whether the checkpoint is outdated.
         let may_resume = self.salvage.next.is_some() && self.report.chunks > 0;
         if !self.damaged || !(is_over || may_resume) {

@@ -316,7 +316,8 @@ impl StorageRecovery {
     fn begin_journal(&mut self, core: &mut StorageCore, start: JournalStart) {
         self.stage = StorageRecoveryStage::Journal;
         assert!(core.journal.is_none(), "the journal is opened once the logs are restored");
-        core.journal = Some(Box::new(Journal::new(core.config.journal, start)));
+        core.journal =
+            Some(Box::new(Journal::new(core.config.journal, start).expecting(self.checkpointed.chunk)));
     }
 
     /// Creates a log from `state`, which comes from the checkpoint or from a scan of the segment files.
@@ -538,9 +539,13 @@ impl StorageRecovery {
                 return;
             }
         }
+        let is_new = applier.core.logs.slot(partition).is_none();
         let Some(slot) = self.replayed_log(applier, partition, lsn) else { return };
         if self.skips_entry(applier.core, slot, Offset::ZERO, lsn) {
             return;
+        }
+        if note != Note::Dropped {
+            self.bridge_to_note(applier, slot, is_new, lsn);
         }
         let is_noted = lsn <= self.replayed(slot).noted;
         self.replayed(slot).on_note(note);

@@ -137,6 +137,21 @@ impl StorageRecovery {
         }
     }
 
+    /// Does what [`Self::end_salvage`] would, before the note at `lsn` hides that entries of the log are lost.
+    pub(super) fn bridge_to_note(&mut self, applier: &mut Applier<'_>, slot: Slot, is_new: bool, lsn: Lsn) {
+        let known = self.replayed(slot);
+        // Unlike a batch, a note does not show where the log had ended.
+        known.may_have_lost_entries |= is_new && applier.damages.lost_logs.with_journal;
+        let log = applier.core.logs.get(slot).expect("the caller found it");
+        if known.may_have_lost_entries && known.noted > log.last {
+            let end = known.committed.max(log.start).min(log.end);
+            rewind(applier, slot, end, lsn, true);
+            if lsn > known.noted && applier.core.is_repair_enabled {
+                report(applier.core, slot, RepairEvent::Rewound(end));
+            }
+        }
+    }
+
     /// Marks the logs that have had to guess their start or their end, besides those with epochs from segments (rule R63).
     pub(super) fn mark_guesses(
         &self,
@@ -185,9 +200,7 @@ impl StorageRecovery {
         let is_gone = report.files == 0
             && has_had_one
             && matches!(start, RecoverySource::New | RecoverySource::Rebuilt);
-        let is_end_lost = is_gone
-            || self.ends_before_checkpoint(applier.core)
-            || self.logs.iter().any(|log| log.noted > last);
+        let is_end_lost = is_gone || self.logs.iter().any(|log| log.noted > last);
         applier.damages.lost_logs.with_journal |= is_end_lost;
         for slot in applier.core.logs.slots().collect::<Vec<_>>() {
             let known = self.logs.get(slot.0 as usize).copied().unwrap_or_default();
