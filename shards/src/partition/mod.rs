@@ -407,10 +407,11 @@ impl Partition {
     /// Replays a truncation from the journal during recovery.
     ///
     /// Set `is_noted` if the restored checkpoint already includes the truncation's effects. The replay then only lowers
-    /// the log end offset.
+    /// the log's start and end.
     pub fn replay_cut(&mut self, end: Offset, is_noted: bool) {
         if is_noted {
             self.ends = Ends { log: self.ends.log.min(end), flushed: self.ends.flushed.min(end) };
+            self.log_start = self.log_start.min(end);
         } else {
             self.cut(end);
         }
@@ -426,7 +427,8 @@ impl Partition {
     /// Transactions whose records are now deleted are forgotten. Set `is_noted` if the restored checkpoint has already
     /// forgotten them.
     pub fn replay_start(&mut self, start: Offset, is_noted: bool) {
-        if !is_noted {
+        // A checkpoint can reflect retention's entry before the replica has heard of it.
+        if !is_noted || self.derived_end.is_some() {
             self.skip_derived(start);
         }
         self.log_start = self.log_start.max(start);

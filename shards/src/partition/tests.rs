@@ -403,3 +403,24 @@ fn an_epoch_without_records_is_forgotten_by_a_life_after_it() {
     next.recovered();
     assert_eq!(next.position(), (Offset(32), Some(LeaderEpoch(5))));
 }
+
+/// The storage lowers its start too, and only a difference to the leader's makes the follower write that down again.
+#[test]
+fn a_truncation_below_the_start_lowers_that_although_the_checkpoint_reflects_it() {
+    let mut partition = replica(100, &[], 100);
+    partition.replay_cut(Offset(95), true);
+    assert_eq!(partition.log_start(), Offset(95));
+}
+
+/// Retention writes its entry before the replica hears of it, and a checkpoint can fall in between.
+#[test]
+fn a_deletion_over_a_hole_forgets_transactions_although_the_checkpoint_reflects_its_entry() {
+    let mut partition = replica(0, &[(0, 0)], 50);
+    partition.ledger = Some(Box::default());
+    partition.stop_deriving(Offset(10));
+    partition.replay_start(Offset(30), true);
+    assert_eq!(
+        (partition.derived_end(), partition.ledger().unwrap().forgotten),
+        (Some(Offset(30)), Offset(30))
+    );
+}

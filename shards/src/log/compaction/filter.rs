@@ -154,9 +154,9 @@ impl RecordFilter {
     }
 
     /// Returns how far all replicas must have compacted before the tombstones or the marker of a batch may go. A
-    /// committed transaction has lost its records to later ones, which may lie anywhere in what earlier jobs have seen.
+    /// committed transaction has lost its records to later ones, which may lie anywhere in what is compacted here.
     pub fn waits_for(&self, header: &BatchHeader, end: Offset) -> Offset {
-        if header.attributes.is_control() { end.max(self.dirty.start) } else { end }
+        if header.attributes.is_control() { end.max(self.dirty.end) } else { end }
     }
 
     /// Tracks which transactions still need their commit or abort marker. Call this for each batch that compaction

@@ -33,8 +33,8 @@ pub struct StreamRead {
 /// Why a repair reads a log.
 #[derive(Clone, Copy, Debug)]
 pub enum RepairRead {
-    /// Another replica wants these batches.
-    RangeResponse(ConnId, Handle, RangeRequest),
+    /// Another replica wants these batches, which it gets unless the log's last cut is another by then.
+    RangeResponse(ConnId, Handle, RangeRequest, Lsn),
     /// The batches from this offset on are to be set aside.
     Aside(Offset),
     /// Producers and transactions are derived from this offset on, unless the log's last cut is another by then.

@@ -31,12 +31,8 @@ pub(super) fn supply(
     let is_anchored = want.anchor.is_some() && epoch == want.anchor;
     let below = if agrees || is_anchored { partition.log_end() } else { partition.high_watermark() };
     let below = if want.from >= partition.log_start() { below } else { want.from };
-    replicas.read_for_repair(
-        slot,
-        want.from..below,
-        SUPPLY_BYTES,
-        RepairRead::RangeResponse(to.0, to.1, want),
-    );
+    let why = RepairRead::RangeResponse(to.0, to.1, want, replicas.storage.last_truncation(slot));
+    replicas.read_for_repair(slot, want.from..below, SUPPLY_BYTES, why);
 }
 
 pub(super) fn send_epochs(

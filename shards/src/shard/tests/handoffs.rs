@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::damage::find;
 use super::*;
 use crate::handoff::{Handoff, HandoffCommand, HandoffNote, Mail};
-use crate::log::disk::{DiskError, FileNo};
+use crate::log::disk::{DiskError, FileNo, SECTOR};
 use crate::log::storage::claims::{NodeFiles, check_homes};
 use crate::marks::{self, RareBranch};
 use crate::repair::ShardCommand;
@@ -156,6 +156,18 @@ fn a_log_whose_journal_lacks_a_stay_on_another_shard_is_rebuilt() {
     assert!(is_rebuilt_from(home.files, ShardPlacements::default()));
 }
 
+/// No batch follows the stay, so only the segments know of it.
+#[test]
+fn a_log_whose_journal_ends_before_its_segments_is_rebuilt() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    hand_off(&mut home, &mut other);
+    write(&mut other, 1);
+    hand_off(&mut other, &mut home);
+    assert!(is_rebuilt_from(home.files, ShardPlacements::default()));
+}
+
 /// The other shard has replaced a record, so the journal has no gap.
 #[test]
 fn a_log_whose_segments_begin_an_epoch_before_its_journal_does_is_rebuilt() {
@@ -194,7 +206,7 @@ fn a_log_that_is_lost_stays_in_doubt_although_its_node_restarts_before_any_assig
     let mut files = rig.files;
     files.retain(|file, _| matches!(file, FileName::Journal(_)));
     let (at, journal) = files.values_mut().find_map(|bytes| Some((find(bytes, "record")?, bytes))).unwrap();
-    journal[at / 512 * 512 + 8] ^= 1;
+    journal[at / SECTOR * SECTOR + 8] ^= 1;
 
     rig = start(0, files, homes.clone());
     rig.handle(Input::Control(FromControl::Stop { deadline: Duration::from_secs(30) }));
@@ -218,7 +230,7 @@ fn a_departure_behind_the_lost_end_of_the_journal_holds_up_no_checkpoint() {
     // Nothing is left behind the damage, so it looks like a torn write.
     let journal = home.files.get_mut(&FileName::Journal(FileNo(0))).unwrap();
     let at = find(journal, "zeroed").unwrap();
-    journal[at..].fill(0);
+    journal[at / SECTOR * SECTOR..].fill(0);
     let before = home.files[&FileName::Checkpoint].clone();
     let mut home = start(0, home.files, homes_with(note));
     rest(&mut home);

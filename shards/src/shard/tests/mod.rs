@@ -122,6 +122,8 @@ struct Rig {
     slow: VecDeque<DiskOp>,
     /// If set, the syncs of segments that a compaction or a repair writes wait here until `release_rewrites` is called.
     held_rewrites: Option<Vec<DiskOp>>,
+    /// If set, reads wait here.
+    held_reads: Option<Vec<DiskOp>>,
     /// Whether the syncs of segments wait in `slow` too.
     has_slow_syncs: bool,
     free_bytes: u64,
@@ -181,6 +183,7 @@ impl Rig {
             files,
             slow: VecDeque::new(),
             held_rewrites: None,
+            held_reads: None,
             has_slow_syncs: false,
             free_bytes: u64::MAX,
             is_journal_full: false,
@@ -209,6 +212,9 @@ impl Rig {
                     if name.generation > 0 && self.held_rewrites.is_some() =>
                 {
                     self.held_rewrites.get_or_insert_default().push(op);
+                }
+                Output::Disk(op @ DiskOp::Read { .. }) if self.held_reads.is_some() => {
+                    self.held_reads.get_or_insert_default().push(op)
                 }
                 Output::Disk(op @ DiskOp::Sync { .. }) if self.has_slow_syncs => self.slow.push_back(op),
                 Output::Disk(op) => {

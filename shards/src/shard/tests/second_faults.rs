@@ -123,6 +123,26 @@ fn a_lost_tombstone_that_only_the_repair_finds_brings_no_key_back() {
     with_a_tombstone_lost_by(InjectedDamage::Removed).assert_table(&table);
 }
 
+/// B runs on, and sees only the last assignment.
+#[test]
+fn a_recopy_begins_anew_if_more_tombstones_were_removed_meanwhile() {
+    let mut world = with_a_lost_tombstone();
+    assert!(world.pass_until(10 * SECOND, |cluster| cluster.replica(B, 0).removal.recopied > Offset::ZERO));
+    world.cut_off(B);
+    world.deaf.insert(B);
+    world.reassign(&[A, C]);
+    world.write("a=");
+    world.churn();
+    world.verify(&[A, C]);
+    world.churn();
+    assert!(!world.consume().unwrap().contains(&"a=".into()));
+    world.deaf.clear();
+    world.cut_off.clear();
+    world.added = Some(B);
+    world.reassign(&ALL);
+    world.assert_table(&[&TABLE[1..], &["m=beside"]].concat());
+}
+
 #[test]
 fn a_log_that_is_recopied_survives_a_crash_of_any_node_at_any_step() {
     let table: Vec<&str> = TABLE.into_iter().chain(["m=beside"]).collect();

@@ -135,31 +135,39 @@ fn a_stale_log_is_recopied_when_its_partition_is_moved_back_after_a_compaction()
 /// A has dropped the transaction's record for a later one, and then its marker. B has compacted less, and has both.
 #[test]
 fn a_copy_from_two_leaders_keeps_no_transaction_open() {
-    let mut world = World::of(RecordLocation::Compacted, 0, &[A, B], |_| {});
-    // The last batch of a producer stays until that expires.
-    world.rigs.values_mut().for_each(|rig| rig.shard.replicas.partitions.set_producer_expiry(3 * SECOND));
-    world.rig(A).send(P, 0, "k=1");
-    (b'a'..b'j').for_each(|key| world.write(&format!("{}=kept", char::from(key))));
-    world.rig(A).end(P, Commit);
-    world.churn();
-    world.verify(&[A, B]);
-    world.churn();
-    world.uncompacted.insert(B);
-    world.publish();
-    world.write("k=2");
-    world.churn();
-    world.verify(&[A, B]);
-    world.churn();
-    world.lead(B);
-    world.rig(B).handle(Input::Control(FromControl::CatchUpLimit(Some(300))));
-    world.reassign(&ALL);
-    assert!(world.pass_until(10 * SECOND, |cluster| cluster.ends(C, 0).2 > 0));
-    assert!(world.ends(C, 0).2 <= 10);
-    world.lead(A);
-    world.pass(10 * SECOND);
-    world.lead(C);
-    world.pass(SECOND);
-    assert_eq!(world.replica(C, 0).last_stable(), world.replica(C, 0).high_watermark());
+    for is_repaired in [false, true] {
+        let mut world = World::of(RecordLocation::Compacted, 0, &[A, B], |_| {});
+        // The last batch of a producer stays until that expires.
+        world.rigs.values_mut().for_each(|rig| rig.shard.replicas.partitions.set_producer_expiry(3 * SECOND));
+        world.rig(A).send(P, 0, "k=1");
+        (b'a'..b'j').for_each(|key| world.write(&format!("{}=kept", char::from(key))));
+        world.rig(A).end(P, Commit);
+        world.churn();
+        world.verify(&[A, B]);
+        world.churn();
+        world.uncompacted.insert(B);
+        world.publish();
+        world.write("k=2");
+        world.churn();
+        world.verify(&[A, B]);
+        world.churn();
+        if is_repaired {
+            // A then forgets how far it had compacted.
+            world.damage_segment(A, "a=kept", super::damage::InjectedDamage::Record);
+            world.verify(&[A]);
+            world.churn();
+        }
+        world.lead(B);
+        world.rig(B).handle(Input::Control(FromControl::CatchUpLimit(Some(300))));
+        world.reassign(&ALL);
+        assert!(world.pass_until(10 * SECOND, |cluster| cluster.ends(C, 0).2 > 0));
+        assert!(world.ends(C, 0).2 <= 10);
+        world.lead(A);
+        world.pass(10 * SECOND);
+        world.lead(C);
+        world.pass(SECOND);
+        assert_eq!(world.replica(C, 0).last_stable(), world.replica(C, 0).high_watermark());
+    }
 }
 
 /// C has the tombstone, but has not applied it. A copy of its log that another leader completes would keep the key.

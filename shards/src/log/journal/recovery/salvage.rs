@@ -44,7 +44,7 @@ impl JournalRecovery {
     /// Returns the number of the first chunk that is written after this recovery.
     pub(super) fn next_sequence(&self) -> u64 {
         match self.salvages() && self.damaged {
-            true => self.salvage.checkpointed.max(self.last.sequence + 1) + 1,
+            true => self.salvage.checkpointed.max(self.last.sequence.max(self.salvage.tried) + 1) + 1,
             false => self.last.sequence + 1,
         }
     }
@@ -145,6 +145,7 @@ impl JournalRecovery {
         // The next end of the valid data is judged on its own.
         self.damaged = false;
         self.salvage.tried = header.sequence;
+        self.salvage.flushed = self.salvage.flushed.max(self.salvage.checkpointed);
         self.bytes_after = 0;
         self.state = JournalRecoveryState::Chunk(place);
         true

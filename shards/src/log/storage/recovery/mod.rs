@@ -511,6 +511,7 @@ impl StorageRecovery {
         let log = applier.core.logs.get_mut(slot).expect("the caller found it");
         // After a crash before the first checkpoint the journal has every batch, so no epoch comes from a segment.
         log.is_rebuilt &= log.segments.first().is_some_and(|first| first.base < base);
+        self.replayed(slot).folder_end = log.end;
         if log.end <= base {
             return true;
         }

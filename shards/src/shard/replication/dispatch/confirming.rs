@@ -57,6 +57,9 @@ impl ShardReplication {
     fn confirm(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
         self.adopt(replicas, slot, epochs, epochs.end);
         replicas.partitions[slot].forget_join();
+        // A replay skips the marks before a log's last entry that the checkpoint has, so this one ends the old join.
+        let (now, start) = (self.core.now, replicas.partitions[slot].log_start());
+        let _ = replicas.storage.advance_start(now, slot, start);
         replicas.change_trust(slot, TrustTransition::Confirmed);
         // Even equal epochs may hide a batch of an older one, which its producers and transactions reflect.
         self.read_again(replicas, slot);

@@ -51,7 +51,9 @@ impl ShardReplication {
     ) {
         match why {
             _ if replicas.partitions.get(slot).is_none() => {}
-            RepairRead::RangeResponse(conn, handle, want) => {
+            RepairRead::RangeResponse(conn, handle, want, cut) => {
+                let is_same = replicas.storage.last_truncation(slot) == cut;
+                let result = if is_same { result } else { Err(ReadFault::Gone) };
                 on_supply_read(&mut self.core, replicas, slot, (conn, handle), want, result)
             }
             RepairRead::Aside(from) => self.repairs.on_aside_read(replicas, slot, from, result),

@@ -38,6 +38,14 @@ impl Following {
                 self.checkpoint_tombstone_removal(replicas, slot);
             }
         }
+        let removal = &mut replicas.partitions[slot].removal;
+        // What was recopied before may hold records that these further tombstones delete.
+        if misses_tombstones && removed > removal.removed {
+            removal.recopied = Offset::ZERO;
+            if repairs.rewriting() == Some(slot) {
+                replicas.storage.cancel_rewrite();
+            }
+        }
         replicas.partitions[slot].removal.on_removed(removed);
         let may_recopy = core.peer_supports(conn, |peer| peer.supports_veto);
         let at_once = if misses_tombstones && !may_recopy || was_overtaken && !misses_tombstones {
