@@ -74,6 +74,7 @@ impl ShardPlacement {
             let (partition, first) = logs[0];
             if !self.is_local(partition, image) {
                 changes.unassign.extend(logs);
+                arrivals.on_displaced(partition, image.partition(partition).map(|_| first));
             } else if let Some(&(_, second)) = logs.get(1) {
                 return Err(ControlFatal::HeldTwice { partition, first, second });
             } else if image.local_shard(partition) != Some(first) {

@@ -1,5 +1,8 @@
 //! Tests of node startup, restart and shutdown, and of Raft leader changes.
 
+use highwater_metadata::command::{NewReplicas, ReassignTopic};
+
+use super::fencing::OTHER;
 use super::*;
 use crate::limits::STOP_GRACE;
 
@@ -65,6 +68,27 @@ fn records_in_a_journal_decide_where_a_partition_without_placement_belongs() {
     assert_eq!(world.disk.image.local_shard(partition(1)), Some(ShardId(0)));
     assert_eq!(world.disk.image.local_shard(stray), None);
     assert_eq!(world.shards[0].unassigned, [stray], "the records of a deleted topic are given up");
+}
+
+/// Another shard would write to the folder while this one removes it.
+#[test]
+fn a_replica_that_is_given_up_after_a_restart_returns_to_its_shard() {
+    for shard in 0..2 {
+        let mut world = World::of_two();
+        let (id, index) = (TopicId(7), PartitionIndex(0));
+        let topic =
+            CreateTopic { id, name: "t".into(), replicas: vec![vec![OTHER]], ..CreateTopic::default() };
+        world.commit_elsewhere(vec![Command::CreateTopics(vec![topic])]);
+        let (partition, mut world) = (PartitionId { topic: id, index }, World::start(2, world.disk));
+        for of in 0..2 {
+            let partitions = Vec::from_iter((of == shard).then_some(partition));
+            world.shard_says(usize::from(of), ToControl::Recovered { partitions });
+        }
+        world.run();
+        let partitions = vec![NewReplicas { index, replicas: Some(vec![OTHER, ME]) }];
+        world.commit_elsewhere(vec![Command::Reassign(vec![ReassignTopic { topic: id, partitions }])]);
+        assert_eq!(world.disk.image.local_shard(partition), Some(ShardId(shard)));
+    }
 }
 
 #[test]
