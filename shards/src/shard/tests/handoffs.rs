@@ -171,16 +171,18 @@ fn a_log_whose_journal_ends_before_its_segments_is_rebuilt() {
 /// The other shard has replaced a record, so the journal has no gap.
 #[test]
 fn a_log_whose_segments_begin_an_epoch_before_its_journal_does_is_rebuilt() {
-    let [mut journal, mut segments] = [[0, 0, 1], [0, 1, 1]].map(|epochs| {
-        let mut rig = start(0, Files::new(), ShardPlacements::default());
-        for (offset, epoch) in (0..).zip(epochs) {
-            rig.assign(0, Some(NODE), epoch, PartitionConfig::default());
-            write(&mut rig, offset);
-        }
-        rig.files
-    });
-    pass_folders(&mut segments, &mut journal);
-    assert!(is_rebuilt_from(journal, ShardPlacements::default()));
+    for histories in [[&[0, 0, 1][..], &[0, 1, 1]], [&[0, 0, 0], &[0, 1]]] {
+        let [mut journal, mut segments] = histories.map(|epochs| {
+            let mut rig = start(0, Files::new(), ShardPlacements::default());
+            for (offset, &epoch) in (0..).zip(epochs) {
+                rig.assign(0, Some(NODE), epoch, PartitionConfig::default());
+                write(&mut rig, offset);
+            }
+            rig.files
+        });
+        pass_folders(&mut segments, &mut journal);
+        assert!(is_rebuilt_from(journal, ShardPlacements::default()), "{histories:?}");
+    }
 }
 
 #[test]

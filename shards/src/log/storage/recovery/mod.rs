@@ -363,7 +363,7 @@ impl StorageRecovery {
         let first = log.segments.first().map_or(Offset::ZERO, |first| first.base);
         let slot = applier.core.add_log(log);
         applier.agenda.retention.schedule(applier.core, slot);
-        *self.replayed(slot) = LogReplayState::of(&state);
+        *self.replayed(slot) = LogReplayState::of(&state, is_rebuilt);
         if self.homes.has_won_dispute(state.partition) {
             self.replayed(slot).in_segments = Some(holes.first().map_or(state.end, |hole| hole.end));
         }
@@ -511,7 +511,6 @@ impl StorageRecovery {
         let log = applier.core.logs.get_mut(slot).expect("the caller found it");
         // After a crash before the first checkpoint the journal has every batch, so no epoch comes from a segment.
         log.is_rebuilt &= log.segments.first().is_some_and(|first| first.base < base);
-        self.replayed(slot).folder_end = log.end;
         if log.end <= base {
             return true;
         }

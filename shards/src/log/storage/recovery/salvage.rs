@@ -32,8 +32,8 @@ pub(super) struct LogReplayState {
     may_have_lost_entries: bool,
     /// Whether the journal lacks a part of the log's life, as it does if the log has been on another shard meanwhile.
     has_been_away: bool,
-    /// Without a checkpoint, where the segments had ended, less what the journal truncates. The replay must get there.
-    pub folder_end: Offset,
+    /// For a log that was read from its segments, their last epoch and their end. The replay must get there again.
+    in_folder: (Option<LeaderEpoch>, Offset),
     /// For a disputed log, how far its segments hold it without a hole, until a batch continues them.
     pub in_segments: Option<Offset>,
     /// Whether a batch of the log was replayed. Used only without a checkpoint, where the first replayed batch truncates
@@ -42,17 +42,24 @@ pub(super) struct LogReplayState {
 }
 
 impl LogReplayState {
-    pub fn of(state: &LogState) -> Self {
+    pub fn of(state: &LogState, is_from_segments: bool) -> Self {
         let epoch = state.epochs.iter().rfind(|(_, start)| *start < state.end).map(|&(epoch, _)| epoch);
         let epoch = epoch.filter(|_| state.noted == state.moved);
         let noted_start = state.epochs.first().map_or(state.end, |&(_, start)| start);
-        Self { noted: state.noted, noted_start, committed: state.high_watermark, epoch, ..Self::default() }
+        let in_folder = if is_from_segments { (epoch, state.end) } else { Default::default() };
+        Self {
+            noted: state.noted,
+            noted_start,
+            committed: state.high_watermark,
+            epoch,
+            in_folder,
+            ..Self::default()
+        }
     }
 
     pub fn on_note(&mut self, note: Note) {
         if let Note::Truncated { end } = note {
             (self.committed, self.epoch) = (self.committed.min(end), None);
-            self.folder_end = self.folder_end.min(end);
             // Checkpoints leave an emptied log out, so its replay may begin at any of its former records.
             self.has_been_away &= end > Offset::ZERO;
         }
@@ -179,7 +186,7 @@ impl StorageRecovery {
             log.is_rebuilt |= is_start_unknown
                 || forgotten.is_some()
                 || known.has_been_away
-                || log.end < known.folder_end
+                || (known.epoch, log.end) < known.in_folder
                 || has_arrived
                 || (has_lost_checkpoint && !known.has_replayed_batch);
             if let Some(start) = forgotten {

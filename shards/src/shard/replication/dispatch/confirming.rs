@@ -33,17 +33,13 @@ impl ShardReplication {
                 self.core.send_repair(leader, RepairMessage::EpochsRequest);
             }
             // The leader's release tells no epochs.
-            _ => self.confirm(replicas, slot, &EpochsResponse::default()),
+            _ => self.on_leader_epochs(replicas, slot, &EpochsResponse::default()),
         }
     }
 
     pub(super) fn on_leader_epochs(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
-        if !replicas.partitions[slot].trust.is_rebuilt() {
-            return;
-        }
-        match replicas.storage.evict_foreign(slot, &epochs.starts, epochs.end) {
-            true => self.confirm(replicas, slot, epochs),
-            false => self.core.timers.set(ReplicationTimer::Epochs(slot), self.core.now + REQUEST_RETRY),
+        if replicas.partitions[slot].trust.is_rebuilt() && !self.confirm(replicas, slot, epochs) {
+            self.core.timers.set(ReplicationTimer::Epochs(slot), self.core.now + REQUEST_RETRY);
         }
     }
 
@@ -53,17 +49,23 @@ impl ShardReplication {
         }
     }
 
-    /// Ends the guess of a rebuilt log, whose last record is in the log with these `epochs`.
-    fn confirm(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
+    /// Ends the guess of a rebuilt log, whose last record is in the log with these `epochs`. Returns `false` if the storage
+    /// is not ready for that.
+    fn confirm(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) -> bool {
+        // A replay skips the marks before the last entry that the checkpoint has of a log, so this one ends the old join.
+        let start = replicas.partitions[slot].log_start();
+        if !replicas.storage.evict_foreign(slot, &epochs.starts, epochs.end)
+            || replicas.storage.advance_start(self.core.now, slot, start).is_err()
+        {
+            return false;
+        }
         self.adopt(replicas, slot, epochs, epochs.end);
         replicas.partitions[slot].forget_join();
-        // A replay skips the marks before a log's last entry that the checkpoint has, so this one ends the old join.
-        let (now, start) = (self.core.now, replicas.partitions[slot].log_start());
-        let _ = replicas.storage.advance_start(now, slot, start);
         replicas.change_trust(slot, TrustTransition::Confirmed);
         // Even equal epochs may hide a batch of an older one, which its producers and transactions reflect.
         self.read_again(replicas, slot);
         self.following.schedule_ack(slot);
+        true
     }
 
     /// Confirms a candidate by a sound log. As a follower would, it first truncates what that log lacks.
@@ -82,9 +84,8 @@ impl ShardReplication {
             let partition = &replicas.partitions[slot];
             let start = source.position().log_start.min(partition.log_end());
             if (start <= partition.log_start() || replicas.adopt_peer_log_start(slot, start))
-                && replicas.storage.evict_foreign(slot, &epochs.starts, epochs.end)
+                && self.confirm(replicas, slot, epochs)
             {
-                self.confirm(replicas, slot, epochs);
                 self.decide(replicas, slot);
             }
             return;
