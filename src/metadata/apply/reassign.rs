@@ -70,10 +70,9 @@ impl Image {
     /// `min.insync.replicas` (rule R43a).
     pub(super) fn drops_needed_copy(&self, id: PartitionId, kept: &[NodeId]) -> bool {
         let Ok((state, rules)) = self.known_partition(id) else { return false };
-        let copies = state.isr.iter().chain(&state.elr).filter(|node| kept.contains(node)).count();
-        self.quorum(id).is_none()
-            && copies < state.isr.len() + state.elr.len()
-            && copies < rules.isr_min.min(kept.len())
+        let assured = self.quorum(id).map_or(state.isr.len() + state.elr.len(), |quorum| quorum.assured);
+        let copies = copies_left(assured, state, |node| kept.contains(node));
+        copies < assured && copies < rules.isr_min.min(kept.len())
     }
 
     /// Refuses to cancel or change a reassignment if that drops a new replica whose copy is needed. `None` cancels.

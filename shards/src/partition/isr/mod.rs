@@ -474,7 +474,10 @@ impl InSync {
         // The others stop being holders, so these must have the wanted copies of all that is committed (rule R47).
         let committed = threshold.high_watermark.max(threshold.epoch_start);
         let end = quorum.map(|(quorum, _)| self.end_of_proposed(proposed, quorum, threshold.durability));
-        if end.is_some_and(|end| end < committed) {
+        let members = self.replicas.iter().filter(|r| proposed(r)).count();
+        if end.is_some_and(|end| end < committed)
+            || quorum.is_some_and(|(quorum, isr_min)| self.gives_up_copies(quorum, isr_min, members))
+        {
             return None;
         }
         let mut isr = Vec::with_capacity(self.replicas.len());

@@ -50,9 +50,19 @@ impl InSync {
 
     /// Whether the controller waits for a proposal, even of the same ISR, to empty the ELR or to count on more copies.
     pub(in super::super) fn owes_confirmation(&self, quorum: &Quorum, isr_min: u32) -> bool {
-        // An ISR that is too small would become the only holder. That costs nothing only if all holders are assured.
-        let are_all_assured = quorum.wanted.is_none() && quorum.assured >= self.len() + quorum.elr.len();
-        !quorum.is_confirmed() && (are_all_assured || self.has_quorum(isr_min))
+        !quorum.is_confirmed() && (self.are_all_assured(quorum) || self.has_quorum(isr_min))
+    }
+
+    /// Whether an ISR of `members` would become the only holder, and have fewer copies than are assured now (rule R47a).
+    pub(super) fn gives_up_copies(&self, quorum: &Quorum, isr_min: u32, members: usize) -> bool {
+        quorum.wanted.is_none()
+            && !self.are_all_assured(quorum)
+            && members < quorum.assured.min(self.quorum(isr_min))
+    }
+
+    /// If so, it costs nothing that too small an ISR is confirmed.
+    fn are_all_assured(&self, quorum: &Quorum) -> bool {
+        quorum.wanted.is_none() && quorum.assured >= self.len() + quorum.elr.len()
     }
 
     /// Returns those members of the ISR with a stalled disk that have flushed less than the leader. Returns none if the

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::append::append_batch;
 use super::core::ReplicationCore;
 use super::held_subscription::HeldSubscription;
-use super::relinquish::cut;
+use super::relinquish::{cut, reset_log};
 use super::timer::ReplicationTimer;
 use crate::ids::ConnId;
 use crate::log::Slot;
@@ -88,6 +88,10 @@ impl TailCopy {
         supply: &RangeResponse,
     ) {
         let before = replicas.partitions[slot].log_end();
+        // The records in between are deleted. Any other source would be passed the lead instead.
+        if supply.from == before && before < supply.log_start && !core.peers.may_be_successor(from.node) {
+            reset_log(core, replicas, slot, supply.log_start);
+        }
         let mut rest = &supply.batches[..];
         while supply.from == before
             && let Some(newest) = from.asked.last_epoch

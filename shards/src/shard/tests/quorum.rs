@@ -256,6 +256,40 @@ fn a_successor_whose_source_falls_silent_waits_for_another() {
     assert_eq!(world.consume().unwrap(), world.written);
 }
 
+/// The controller would take that for a confirmation, and B, which has all records, would be no holder any more.
+#[test]
+fn on_the_way_back_to_the_whole_isr_a_leader_does_not_drop_its_last_follower_for_its_lag() {
+    let mut world = by_quorum(2);
+    world.held.insert((A, C));
+    world.write_numbered(2..5);
+    world.by_quorum = false;
+    world.crash(&[B]);
+    world.direct(A, ShardCommand::Quorums(vec![(partition(0), Quorum::new(None, 2, vec![B]))]));
+    world.publish();
+    world.pass(3 * WAIT);
+    assert_eq!(world.state.isr, [A, C]);
+    world.start_up(&[B]);
+    world.direct(A, ShardCommand::Quorums(vec![(partition(0), Quorum::new(None, 2, vec![B]))]));
+    world.publish();
+    world.pass(WAIT);
+    assert!(world.state.isr.contains(&B));
+}
+
+#[test]
+fn a_successor_starts_anew_where_the_log_of_a_node_that_may_not_lead_begins() {
+    let mut world = with_b_behind();
+    let deletion = world.deletion(4);
+    world.rig(A).op(0, deletion);
+    world.pass(SECOND);
+    let peers = ALL.map(|node| PeerCapabilities { may_lead: node != C, ..PeerCapabilities::new(node) });
+    world.direct(B, ShardCommand::Peers(peers.into()));
+    world.crash(&[A]);
+    world.held.clear();
+    world.pass(3 * SECOND);
+    assert!(leads(&world, B));
+    assert_eq!(world.consume().unwrap(), world.written[4..]);
+}
+
 #[test]
 fn on_the_way_back_to_the_whole_isr_a_leader_does_not_make_itself_the_only_holder() {
     let mut world = by_quorum(2);

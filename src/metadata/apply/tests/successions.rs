@@ -115,6 +115,16 @@ fn a_move_is_not_cancelled_while_its_new_replica_has_a_needed_copy() {
 }
 
 #[test]
+fn nor_is_it_where_a_quorum_commits() {
+    let mut world = holding(&[1, 2], &[("min.insync.replicas", "2"), ("highwater.commit", "quorum")]);
+    world.apply(move_to(Some(&[1, 3, 4])));
+    assert!(world.0.check_copies_stay(HELD, None).is_ok());
+    (0..2).for_each(|_| world.propose_isr(&[1, 4]).unwrap());
+    world.fence(4);
+    assert!(world.0.quorum(HELD).is_some() && world.0.check_copies_stay(HELD, None).is_err());
+}
+
+#[test]
 fn a_dead_leader_is_replaced_at_once_and_its_replica_stays_until_the_successor_has_flushed() {
     let mut world = holding(&[1], &[]);
     world.apply(move_to(Some(&[4])));
