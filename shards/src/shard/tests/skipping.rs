@@ -132,6 +132,48 @@ fn a_stale_log_is_recopied_when_its_partition_is_moved_back_after_a_compaction()
     }
 }
 
+/// C had seen the end of the transaction, and the recopied log has neither its record nor its marker.
+#[test]
+fn a_recopy_reopens_no_transaction_that_began_before_the_log_start() {
+    let mut world = World::new(RecordLocation::Compacted, 0);
+    world.rigs.values_mut().for_each(|rig| rig.shard.replicas.partitions.set_producer_expiry(3 * SECOND));
+    world.rig(A).send(P, 0, "k=1");
+    world.write("a=kept");
+    world.delete_before(1);
+    world.rig(A).end(P, Abort);
+    world.churn();
+    world.verify(&ALL);
+    world.churn();
+    world.crash(&[C]);
+    world.churn();
+    world.verify(&[A, B]);
+    world.crash(&[A, B]);
+    world.start_up(&[A, B]);
+    world.pass(SECOND);
+    world.start_up(&[C]);
+    world.assert_table(&["a=kept"]);
+}
+
+#[test]
+fn an_empty_log_keeps_no_transaction_open_whose_marker_the_leader_may_have_removed() {
+    let mut world = World::new(RecordLocation::Compacted, 0);
+    world.rigs.values_mut().for_each(|rig| rig.shard.replicas.partitions.set_producer_expiry(3 * SECOND));
+    world.rig(A).send(P, 0, "k=1");
+    world.pass(SECOND);
+    world.delete_before(1);
+    world.verify(&ALL);
+    world.crash(&[C]);
+    world.reassign(&[A, B]);
+    world.rig(A).end(P, Abort);
+    world.write("a=kept");
+    world.churn();
+    world.verify(&[A, B]);
+    world.churn();
+    world.reassign(&ALL);
+    world.start_up(&[C]);
+    world.assert_table(&["a=kept"]);
+}
+
 /// A has dropped the transaction's record for a later one, and then its marker. B has compacted less, and has both.
 #[test]
 fn a_copy_from_two_leaders_keeps_no_transaction_open() {

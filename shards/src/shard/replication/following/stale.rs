@@ -35,6 +35,8 @@ impl Following {
             (partition.removal.removed, partition.removal.applied) = (removed, removed);
             partition.removal.removable = partition.removal.removable.min(removed);
             if has_changed {
+                // The marker of a transaction whose records are deleted may be among them.
+                partition.forget_derived(start);
                 self.checkpoint_tombstone_removal(replicas, slot);
             }
         }

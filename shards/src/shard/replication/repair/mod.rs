@@ -281,6 +281,7 @@ impl Repairs {
                 // which would keep the files busy.
                 let partition = &mut replicas.partitions[slot];
                 if self.misses_tombstones(slot) || partition.derived_end().is_some() {
+                    partition.forget_derived(partition.log_start());
                     partition.stop_deriving(partition.log_start());
                 }
                 replicas.storage.begin_recopy(slot, at)
