@@ -128,6 +128,11 @@ impl LogReads {
         if wanted.from >= tail_base || log.segments.is_empty() {
             let mut parts = Vec::new();
             log.tail.find(ReadRequest { below, ..wanted }, &mut parts);
+            // The first batch reaches into the hole. A read from a segment goes on there too.
+            if parts.is_empty() && wanted.first_whole && below < wanted.below.min(log.end) {
+                let rest = (ReadRequest { from: below, ..wanted }, purpose, bound);
+                return self.begin_read(core, damages, slot, rest, ticket, tries);
+            }
             return if parts.is_empty() { ReadLookup::Nothing } else { ReadLookup::Memory(parts) };
         }
         let read = SegmentRead {
