@@ -6,6 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "driver: waits until a thread is gone")]
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,7 +23,9 @@ pub(super) fn build() -> io::Result<Runtime> {
     builder.enable_all().thread_name(NAME).max_blocking_threads(THREADS_MAX).thread_keep_alive(TEN_YEARS);
     let runtime = builder.build()?;
     check_room_for_thread()?;
-    drop(runtime.spawn_blocking(|| ()));
+    // Another thread may have taken that room since.
+    catch_unwind(AssertUnwindSafe(|| drop(runtime.spawn_blocking(|| ()))))
+        .map_err(|_| threads::explain(NAME, &rustix::io::Errno::AGAIN.into()))?;
     Ok(runtime)
 }
 
