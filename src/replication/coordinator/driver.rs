@@ -185,12 +185,16 @@ impl<L: Log> CoordinatorShared<L> {
         };
         let store = Store::<ClusterState>::start(store_config).map_err(failed)?;
         self.store.replace(Some(store.clone()));
+        let run_agent = async {
+            until_voter(&store).await?;
+            Ok(Rc::clone(&self.agent).run(open_log).await)
+        };
         tokio::select! {
             biased;
             never = self.gossip(swim) => Ok(never),
             ended = self.follow_store(&store) => ended.map_err(failed),
             never = propose(&store, proposals) => Ok(never),
-            never = Rc::clone(&self.agent).run(open_log) => Ok(never),
+            ended = run_agent => ended.map_err(failed),
             ended = self.watch_members(&store) => ended.map_err(failed),
         }
     }
@@ -241,6 +245,18 @@ impl<L: Log> CoordinatorShared<L> {
             // Those that fail are decided again.
             join_all(fences.into_iter().map(|fence| self.agent.try_commit(fence))).await;
         }
+    }
+}
+
+/// A node joins only once it votes. With its replicas in sync before that, the next node would seem free to go, and would
+/// take the store's majority with it.
+async fn until_voter(store: &Store<ClusterState>) -> Result<()> {
+    loop {
+        let status = store.status().await?;
+        if status.voters.contains(&status.node) && !status.is_joint {
+            return Ok(());
+        }
+        sleep(LOOK_EVERY / 10).await;
     }
 }
 

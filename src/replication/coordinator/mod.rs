@@ -143,6 +143,12 @@ impl<L: Log> Coordinator<L> {
         Ok(Self(Rc::new(RunningCoordinator { shared, ending, driver, seeds, timeout })))
     }
 
+    #[cfg(test)]
+    pub(crate) async fn store_status(&self) -> highwater_raft::Status {
+        let store = self.0.shared.store.borrow().clone();
+        store.expect("the node has joined").status().await.expect("its store runs")
+    }
+
     async fn unless_ended<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         if let Some(error) = self.0.ending.error.get() {
             return Err(error.clone());

@@ -94,6 +94,8 @@ fn every_disk_is_replaced_in_turn() {
             nodes.insert(node, cluster.start(node).await);
             let mut seen = 0;
             nodes[node].ensure_partitions(0..1, 3).await.unwrap();
+            let status = nodes[node].store_status().await;
+            assert!(status.voters.len() == 3 && !status.is_joint, "the next loss would end the majority");
             while nodes[node].changes(&mut seen).await.unwrap()[0].isr.len() < 3 {}
             assert_eq!(nodes[node].read(0, 0, 0).await.unwrap()[0].payload, "a");
         }
