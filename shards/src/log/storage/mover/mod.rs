@@ -176,7 +176,7 @@ impl Mover {
             Ok(files) => files,
             Err(error) => return core.fail(FatalReason::FolderFailed { partition, error }),
         };
-        let mut todo = VecDeque::new();
+        let (mut todo, mut first_cut) = (VecDeque::new(), log.segments.len());
         let mut is_there = vec![false; log.segments.len()];
         for (file, bytes) in files.into_iter().filter(|&(file, bytes)| end_mark(file, bytes).is_none()) {
             let (FileName::Segment(name) | FileName::Index(name)) = file else { continue };
@@ -201,8 +201,10 @@ impl Mover {
                     "truncating what an earlier incarnation wrote after its checkpoint"
                 );
                 todo.push_back(FileChange::Cut(file, kept));
+                first_cut = first_cut.min(at);
             }
         }
+        let cut = log.segments.get(first_cut).copied();
         let compacted = log.segments.iter().filter(|s| s.compactions() > 0).map(|s| log.name(s));
         if log.stray_files == StrayFiles::Rebuilt
             && !todo.is_empty()
@@ -236,7 +238,7 @@ impl Mover {
         // Nor must it find those that a killed incarnation has removed. They are no longer
         // listed, but a power loss would bring them back unless the folder is synced.
         core.logs.get_mut(slot).expect("it was just found").unsynced.folder = true;
-        if self.change_files(core, agenda, slot, &[], todo, FileChangeEffect::CleanedUp) {
+        if self.change_files(core, agenda, slot, &[], todo, FileChangeEffect::CleanedUp { cut }) {
             agenda.requeue_if_pending(core, slot);
         }
     }
@@ -422,7 +424,8 @@ fn apply_effect(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, then: F
     }
     let log = core.logs.get_mut(slot).expect("the caller found it");
     match then {
-        FileChangeEffect::CleanedUp => {
+        FileChangeEffect::CleanedUp { cut } => {
+            cut.iter().for_each(|segment| log.unsynced.add(segment));
             log.stray_files = StrayFiles::CleanedUp;
             agenda.compactions.check_soon(core, slot);
         }

@@ -456,6 +456,28 @@ fn log_whose_checkpoint_has_overtaken_a_truncation_is_not_rebuilt_after_a_crash(
     }
 }
 
+/// Nothing is appended to such a segment, so nothing else would sync it, and a clean start does not look at it.
+#[test]
+fn what_recovery_cuts_off_a_segment_does_not_return_with_a_power_cut() {
+    for seed in 0..20 {
+        let mut rig = Rig::started(seed);
+        rig.append(0, 100, Urgency::Sync).unwrap();
+        rig.rest();
+        rig.storage.agenda.checkpoint.need();
+        rig.rest();
+        rig.append(0, 7_000, Urgency::Sync).unwrap();
+        rig.rest();
+        rig.disk.settle();
+        rig.crash(false);
+        rig.recover();
+        rig.rest();
+        rig.stop();
+        let before = rig.disk.used();
+        rig.crash(true);
+        assert_eq!(rig.disk.used(), before, "{seed}");
+    }
+}
+
 #[test]
 fn log_that_was_emptied_stays_so_without_a_checkpoint() {
     for seed in 0..20 {
