@@ -91,10 +91,11 @@ impl Journal {
         }
     }
 
-    /// Tells recovery that the chunk `sequence` was flushed, so that an earlier end is damage.
-    pub(crate) fn expecting(mut self, sequence: u64) -> Self {
+    /// Tells recovery that the chunk `sequence` was flushed, so that an earlier end is damage. `is_doubted` says that other
+    /// files are newer than the checkpoint, so that a clean stop in it spares no scan.
+    pub(crate) fn expecting(mut self, sequence: u64, is_doubted: bool) -> Self {
         if let JournalPhase::Recovering(recovery) = &mut self.phase {
-            recovery.expect_chunk(sequence);
+            recovery.expect(sequence, is_doubted);
         }
         self
     }

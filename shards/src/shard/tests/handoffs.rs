@@ -220,6 +220,28 @@ fn a_log_that_is_lost_stays_in_doubt_although_its_node_restarts_before_any_assig
     assert!(damage.is_some_and(|damage| damage.is_tail_suspect));
 }
 
+/// Zeros behind a clean checkpoint would end the replay at once. The new journal would then grow into the old one, and a
+/// later recovery would take those batches for the newest.
+#[test]
+fn an_older_clean_checkpoint_hides_no_journal_from_a_shard_that_has_cause_for_doubt() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    other.handle(Input::Control(FromControl::Stop { deadline: Duration::from_secs(30) }));
+    rest(&mut other);
+    let older = other.files[&FileName::Checkpoint].clone();
+    let mut other = start(1, other.files, ShardPlacements::default());
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    let note = hand_off(&mut home, &mut other);
+    (1..4).for_each(|offset| write(&mut other, offset));
+    let mut files = other.files;
+    files.insert(FileName::Checkpoint, older);
+    let journal = files.get_mut(&FileName::Journal(FileNo(0))).unwrap();
+    let at = find(journal, "record").unwrap();
+    journal[..at].fill(0);
+    let replicas = start(1, files, homes_with(note)).shard.replicas;
+    assert_eq!(replicas.storage.end(replicas.slot(partition(0)).unwrap()), Some(Offset(4)));
+}
+
 /// A checkpoint waits until the journal is flushed as far as its departures, which an idle journal would never be again.
 #[test]
 fn a_departure_behind_the_lost_end_of_the_journal_holds_up_no_checkpoint() {

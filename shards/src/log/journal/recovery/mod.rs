@@ -72,6 +72,8 @@
 //! - Anything else may be a damaged barrier, so recovery scans all later bytes. This case is rare, since a clean stop
 //!   writes zeros after its last chunk.
 //!
+//! Recovery also scans if the shard has logs that the checkpoint lacks, since that may be an older copy.
+//!
 //! A torn barrier is harmless: the next recovery writes an identical barrier in the same place.
 //!
 //! # Damage

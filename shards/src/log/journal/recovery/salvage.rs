@@ -30,6 +30,8 @@ pub(super) struct Salvage {
     pub is_outdated: bool,
     /// The last chunk that the checkpoint reflects, and that was therefore flushed.
     pub checkpointed: u64,
+    /// Whether the rest of the files is scanned even after a clean stop.
+    pub must_scan: bool,
 }
 
 impl JournalRecovery {
@@ -37,8 +39,8 @@ impl JournalRecovery {
         self.config.on_damage == OnDamage::Repair
     }
 
-    pub fn expect_chunk(&mut self, sequence: u64) {
-        self.salvage.checkpointed = sequence;
+    pub fn expect(&mut self, sequence: u64, is_doubted: bool) {
+        (self.salvage.checkpointed, self.salvage.must_scan) = (sequence, is_doubted && self.salvages());
     }
 
     /// Returns the number of the first chunk that is written after this recovery.

@@ -316,8 +316,9 @@ impl StorageRecovery {
     fn begin_journal(&mut self, core: &mut StorageCore, start: JournalStart) {
         self.stage = StorageRecoveryStage::Journal;
         assert!(core.journal.is_none(), "the journal is opened once the logs are restored");
-        core.journal =
-            Some(Box::new(Journal::new(core.config.journal, start).expecting(self.checkpointed.chunk)));
+        let is_doubted = core.recovery_source() != Some(RecoverySource::Clean);
+        let journal = Journal::new(core.config.journal, start).expecting(self.checkpointed.chunk, is_doubted);
+        core.journal = Some(Box::new(journal));
     }
 
     /// Creates a log from `state`, which comes from the checkpoint or from a scan of the segment files.
