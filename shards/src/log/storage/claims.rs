@@ -199,10 +199,7 @@ impl<F: NodeFiles> LogClaims<'_, F> {
     /// Returns the partitions about which the files do not agree, judging by `probe_bytes` of each journal.
     fn doubted(&mut self, probe_bytes: u64) -> BTreeSet<PartitionId> {
         let claimed = self.all.keys().map(|&(partition, _)| partition);
-        // The claim of a deleted partition is no news.
-        let matters =
-            |&partition: &PartitionId| self.homes.of(partition).is_some() || self.on(partition).count() > 1;
-        let mut doubted: BTreeSet<_> = claimed.filter(matters).filter(|&of| self.has_rival(of)).collect();
+        let mut doubted: BTreeSet<_> = claimed.filter(|&of| self.has_rival(of)).collect();
         let mut unclaimed = vec![BTreeSet::new(); self.starts.len()];
         for partition in self.files.folders().into_iter().filter(|folder| folder.index.0 & ASIDE == 0) {
             match self.homes.of(partition).filter(|home| usize::from(home.0) < self.starts.len()) {

@@ -327,11 +327,13 @@ impl NodeFiles for [Files; 2] {
     }
 
     fn folders(&mut self) -> BTreeSet<PartitionId> {
-        [partition(0)].into()
+        let folder =
+            |file: &FileName| if let FileName::Segment(name) = file { Some(name.partition) } else { None };
+        self.iter().flat_map(Files::keys).filter_map(folder).collect()
     }
 
-    fn has_segments(&mut self, _: PartitionId) -> bool {
-        true
+    fn has_segments(&mut self, partition: PartitionId) -> bool {
+        self.folders().contains(&partition)
     }
 }
 
@@ -405,6 +407,23 @@ fn a_crash_while_a_replica_that_has_moved_is_dropped_starts_no_dispute() {
     hand_off(&mut home, &mut other);
     let homes = check_homes(ShardPlacements::default(), 2, &mut [home.files, other.files], |_| 0);
     assert_eq!((homes.of(partition(0)), homes.disputed.len()), (Some(ShardId(1)), 0));
+}
+
+/// The database is older than the topic, and only the lost checkpoint said that the log has left its first shard.
+#[test]
+fn a_log_without_a_placement_and_a_folder_is_recovered_by_one_shard() {
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    hand_off(&mut home, &mut other);
+    write(&mut other, 1);
+    home.files.remove(&FileName::Checkpoint);
+    pass_folders(&mut other.files, &mut Files::new());
+    let mut files = [home.files, other.files];
+    let homes = check_homes(ShardPlacements::default(), 2, &mut files, |_| 0);
+    let holds =
+        |(shard, files)| start(shard, files, homes.clone()).shard.replicas.slot(partition(0)).is_some();
+    assert_eq!(Vec::from_iter((0..).zip(files).map(holds)), [false, true]);
 }
 
 /// The note loses its state when the replica is taken away, and no checkpoint has had the log yet.
