@@ -101,7 +101,12 @@ pub(crate) struct ReplicaRepair {
 }
 
 impl ReplicaRepair {
-    pub fn backoff_until(&self) -> Instant {
+    /// Notes a change that may help, and returns when the next pass may begin.
+    pub fn wake(&mut self) -> Instant {
+        // The pass under way may have missed the change, so the next one follows soon.
+        if self.phase != RepairPhase::Idle || self.from > Offset::ZERO {
+            self.passes = 0;
+        }
         self.backoff_until
     }
 
@@ -276,6 +281,20 @@ mod tests {
         assert_eq!(repair.next(&log), RepairStep::EndPass);
         repair.end_pass(Instant::ZERO);
         assert_eq!(repair.next(&log), RepairStep::Fill(Offset(0)));
+    }
+
+    #[test]
+    fn a_change_during_a_pass_ends_the_long_delay_of_the_next() {
+        let (mut repair, log) = (ReplicaRepair { passes: 10, ..ReplicaRepair::default() }, log(40));
+        for (is_woken, wait) in [(false, PASS_WAIT_MAX), (true, PASS_WAIT_MIN)] {
+            repair.wake();
+            repair.on_begun(repair.next(&log), &log);
+            if is_woken {
+                repair.wake();
+            }
+            repair.on_rewritten(Instant::ZERO, RewriteOutcome::NotSupplied, Offset(40), Duration::ZERO);
+            assert_eq!(repair.end_pass(Instant::ZERO).1, Instant::ZERO + wait);
+        }
     }
 
     #[test]

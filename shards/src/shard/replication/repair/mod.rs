@@ -178,9 +178,9 @@ impl Repairs {
     }
 
     /// Lets a damaged replica try again soon. Call this when something has changed that may help it.
-    pub fn wake(&self, core: &mut ReplicationCore, replicas: &ReplicaCore, slot: Slot) {
-        let Some(repair) = self.all.get(&slot) else { return };
-        core.timers.set_at_latest(ReplicationTimer::Repair(slot), repair.backoff_until().max(core.now));
+    pub fn wake(&mut self, core: &mut ReplicationCore, replicas: &ReplicaCore, slot: Slot) {
+        let Some(repair) = self.all.get_mut(&slot) else { return };
+        core.timers.set_at_latest(ReplicationTimer::Repair(slot), repair.wake().max(core.now));
         if replicas.partitions[slot].is_leader() {
             core.timers.set_at_latest(ReplicationTimer::Resign(slot), core.now + RESIGN_AFTER);
         }
