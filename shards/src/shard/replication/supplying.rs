@@ -76,8 +76,8 @@ pub(super) fn supply_tail(
             let want = RangeRequest { from, to: end, cleaned: Offset::ZERO, anchor: None };
             return supply(replicas, slot, to, want, true);
         }
-        // This log has no such epoch. If it has deleted nothing, it has none of the candidate's records.
-        Some((epoch, None)) if log_start == Offset::ZERO => {
+        // All epochs of this log are later, so it has none of the candidate's records.
+        Some((epoch, None)) if log_start < from => {
             RepairMessage::Diverges(EpochEnd { epoch, end: log_start })
         }
         _ => RepairMessage::RangeResponse(nothing),

@@ -88,8 +88,9 @@ impl TailCopy {
         supply: &RangeResponse,
     ) {
         let before = replicas.partitions[slot].log_end();
-        // The records in between are deleted. Any other source would be passed the lead instead.
-        if supply.from == before && before < supply.log_start && !core.peers.may_be_successor(from.node) {
+        // All records of this log are deleted. Any other source would be passed the lead instead.
+        let is_deleted = before <= supply.log_start && supply.batches.is_empty();
+        if supply.from == before && is_deleted && !core.peers.may_be_successor(from.node) {
             reset_log(core, replicas, slot, supply.log_start);
         }
         let mut rest = &supply.batches[..];

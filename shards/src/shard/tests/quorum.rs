@@ -95,23 +95,29 @@ fn a_fenced_follower_is_still_asked_until_the_others_have_what_it_had() {
     assert!(leads(&world, B), "B has all records, and need not ask");
 }
 
+/// Once that node has deleted the records up to 2, it no longer knows the successor's last epoch.
 #[test]
 fn a_successor_drops_its_own_records_for_those_of_a_node_that_may_not_lead() {
-    let mut world = by_quorum(2);
-    world.lead(B);
-    world.pass(SECOND);
-    world.cut_off(B);
-    world.produce(Acks::Leader, keyed("replaced")).unwrap();
-    world.lead(A);
-    world.pass(SECOND);
-    world.write_numbered(2..5);
-    let peers = ALL.map(|node| PeerCapabilities { may_lead: node != C, ..PeerCapabilities::new(node) });
-    world.direct(B, ShardCommand::Peers(peers.into()));
-    world.crash(&[A]);
-    world.cut_off.clear();
-    world.pass(3 * SECOND);
-    assert_eq!(world.leader(), B);
-    assert_eq!(world.consume().unwrap(), world.written);
+    for start in [0, 2, 3, 4] {
+        let mut world = by_quorum(2);
+        world.lead(B);
+        world.pass(SECOND);
+        world.cut_off(B);
+        world.produce(Acks::Leader, keyed("replaced")).unwrap();
+        world.lead(A);
+        world.pass(SECOND);
+        world.write_numbered(2..5);
+        let deletion = world.deletion(start);
+        world.rig(A).op(0, deletion);
+        world.pass(SECOND);
+        let peers = ALL.map(|node| PeerCapabilities { may_lead: node != C, ..PeerCapabilities::new(node) });
+        world.direct(B, ShardCommand::Peers(peers.into()));
+        world.crash(&[A]);
+        world.cut_off.clear();
+        world.pass(3 * SECOND);
+        assert!(leads(&world, B), "{start}");
+        assert_eq!(world.consume_from(start).unwrap(), world.written[usize::try_from(start).unwrap()..]);
+    }
 }
 
 #[test]
