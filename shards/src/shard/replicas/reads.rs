@@ -363,6 +363,7 @@ impl ReplicaReads {
         slot: Slot,
         mut search: TimestampSearch,
     ) {
+        search.on_hole(core.storage.damage(slot).and_then(|damage| damage.hole_from(Offset::ZERO)));
         while let Some(timestamp_ms) = search.next_lookup() {
             let ticket = self.next_ticket();
             match core.storage.find_visible_timestamp(core.now, slot, timestamp_ms, search.below, ticket) {
@@ -378,7 +379,12 @@ impl ReplicaReads {
         let Some(partition) = core.partitions.get(slot) else {
             return core.answer(to, Answer::Located(Err(PartitionError::NotOwned)));
         };
-        let result = match search.found(partition.log_start().max(partition.first_offset())) {
+        let found = search.found(partition.log_start().max(partition.first_offset()));
+        if let Some(hole) = search.rival_hole(found) {
+            let error = core.read_error(slot, &ReadFault::Hole { from: hole.start, to: hole.end });
+            return core.answer(to, Answer::Located(Err(error)));
+        }
+        let result = match found {
             Some(found) => Ok(Some(Located {
                 offset: found.offset,
                 timestamp_ms: Some(found.timestamp_ms),

@@ -6,6 +6,8 @@
 //! - To find the largest timestamp, the search first looks up the maximum that the log has recorded. If the batch with
 //!   that timestamp is deleted or not committed yet, the search falls back to a binary search over timestamps.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::batch::{self, TimestampMatch};
@@ -27,6 +29,8 @@ pub(super) struct TimestampSearch {
     /// The last non-empty batch that a lookup returned. The search takes its result from this batch.
     best: Option<Bytes>,
     lookups: u32,
+    /// The first hole that the log has had during the search. A repair may have filled it behind a lookup.
+    hole: Option<Range<Offset>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +54,7 @@ impl TimestampSearch {
             goal: TimestampGoal::AtOrAfter(timestamp_ms),
             best: None,
             lookups: 0,
+            hole: None,
         }
     }
 
@@ -58,7 +63,7 @@ impl TimestampSearch {
     /// - `below`: the offset at which the search stops.
     pub fn largest(upto_ms: i64, below: Offset) -> Self {
         let goal = TimestampGoal::Largest { known_ms: TIMESTAMP_MS_MIN - 1, upto_ms };
-        Self { below, high_watermark: below, goal, best: None, lookups: 0 }
+        Self { below, high_watermark: below, goal, best: None, lookups: 0, hole: None }
     }
 
     /// Narrows the search to the records before `below`.
@@ -99,6 +104,19 @@ impl TimestampSearch {
         if header.is_some_and(|header| header.records > 0) {
             self.best = batch;
         }
+    }
+
+    pub fn on_hole(&mut self, hole: Option<Range<Offset>>) {
+        self.hole = self.hole.take().into_iter().chain(hole).min_by_key(|hole| hole.start);
+    }
+
+    /// Returns a hole whose records may win over the one that was `found`, since their timestamps are unknown.
+    pub fn rival_hole(&self, found: Option<TimestampMatch>) -> Option<Range<Offset>> {
+        let end = match (self.goal, found) {
+            (TimestampGoal::AtOrAfter(_), Some(found)) => found.offset,
+            _ => self.below,
+        };
+        self.hole.clone().filter(|hole| hole.start < end)
     }
 
     /// Returns the timestamp from which an earlier record would win over the one that was found, unless earlier records
