@@ -21,7 +21,7 @@ impl JournalRecovery {
             let is_full = self.size(place.index).saturating_sub(place.position) < SECTOR as u64;
             // If the log ended at the end of a file, the start of the next file has to be checked too.
             let is_sure = self.tail.map_or(!is_full, |tail| tail.reason.is_none());
-            let is_sure = is_sure && !self.salvage.must_scan;
+            let is_sure = is_sure && !self.salvage.must_scan && !self.damaged;
             match resume {
                 ReplayStart::From { .. } => self.damaged = true,
                 // No later incarnation has written anything.

@@ -118,21 +118,44 @@ fn a_flipped_batch_costs_no_other_entry_of_its_chunk_and_names_its_partition() {
     assert_lost(&mut rig, 1..2);
 }
 
-#[test]
-fn a_file_that_the_disk_cannot_read_is_skipped() {
-    let mut rig = forty(true);
+/// Recovers from a disk that cannot read the second file from `from` on.
+fn recover_unreadable(rig: &mut Rig, from: u64) {
     rig.config.on_damage = OnDamage::Repair;
     rig.begin_incarnation();
     rig.poll();
     while let Some(first) = rig.disk.in_flight.first() {
         let event = match first.0 {
-            DiskOp::Read { file: FileName::Journal(FileNo(1)), .. } => rig.disk.fail(0, DiskError::Io(5)),
+            DiskOp::Read { file: FileName::Journal(FileNo(1)), position, .. } if position >= from => {
+                rig.disk.fail(0, DiskError::Io(5))
+            }
             _ => rig.disk.complete(0),
         };
         rig.give(event);
         rig.poll();
     }
+}
+
+#[test]
+fn a_file_that_the_disk_cannot_read_is_skipped() {
+    let mut rig = forty(true);
+    recover_unreadable(&mut rig, 0);
     assert_lost(&mut rig, 15..30);
+}
+
+#[test]
+fn an_unreadable_sector_behind_a_clean_stop_does_not_pass_for_the_end() {
+    let mut rig = Rig::running();
+    for entry in 0..40 {
+        if entry == 20 {
+            rig.stop_clean();
+            rig.restart();
+        }
+        rig.sync(500);
+        rig.run();
+    }
+    recover_unreadable(&mut rig, SECTOR as u64);
+    assert!(rig.report.unwrap().cut.is_some_and(|cut| cut.damaged));
+    assert_eq!(rig.replayed.last(), rig.log.last());
 }
 
 #[test]
