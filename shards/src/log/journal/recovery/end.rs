@@ -18,6 +18,7 @@ impl JournalRecovery {
         if self.report.chunks == 0
             && let JournalStart::At { resume, .. } = self.start
         {
+            self.damaged |= self.salvages() && place.position > self.size(place.index);
             let is_full = self.size(place.index).saturating_sub(place.position) < SECTOR as u64;
             // If the log ended at the end of a file, the start of the next file has to be checked too.
             let is_sure = self.tail.map_or(!is_full, |tail| tail.reason.is_none());

@@ -35,7 +35,7 @@ pub(super) struct Salvage {
 }
 
 impl JournalRecovery {
-    fn salvages(&self) -> bool {
+    pub(super) fn salvages(&self) -> bool {
         self.config.on_damage == OnDamage::Repair
     }
 

@@ -142,10 +142,10 @@ fn a_file_that_the_disk_cannot_read_is_skipped() {
     assert_lost(&mut rig, 15..30);
 }
 
-#[test]
-fn an_unreadable_sector_behind_a_clean_stop_does_not_pass_for_the_end() {
+/// Returns a journal whose checkpoint is that of a clean stop in its second file, before the entry 20.
+fn restarted(entries: usize) -> Rig {
     let mut rig = Rig::running();
-    for entry in 0..40 {
+    for entry in 0..entries {
         if entry == 20 {
             rig.stop_clean();
             rig.restart();
@@ -153,6 +153,21 @@ fn an_unreadable_sector_behind_a_clean_stop_does_not_pass_for_the_end() {
         rig.sync(500);
         rig.run();
     }
+    rig
+}
+
+#[test]
+fn a_file_that_is_cut_before_the_end_of_a_clean_stop_does_not_pass_for_full() {
+    let mut rig = restarted(22);
+    cut(&mut rig, 18);
+    recover(&mut rig);
+    assert!(rig.report.unwrap().cut.is_some_and(|cut| cut.damaged));
+    assert_eq!(losses(&rig), [(None, Lsn { chunk: u64::MAX, entry: u32::MAX })]);
+}
+
+#[test]
+fn an_unreadable_sector_behind_a_clean_stop_does_not_pass_for_the_end() {
+    let mut rig = restarted(40);
     recover_unreadable(&mut rig, SECTOR as u64);
     assert!(rig.report.unwrap().cut.is_some_and(|cut| cut.damaged));
     assert_eq!(rig.replayed.last(), rig.log.last());
