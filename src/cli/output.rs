@@ -134,7 +134,9 @@ pub fn error_message(code: i16) -> String {
         1 => "the offset is outside the log",
         10 => "a batch of records is larger than the topic's max.message.bytes",
         19 | 20 => "fewer replicas are in sync than the topic's min.insync.replicas",
-        56 => "the disk of the node is full or has failed",
+        56 => {
+            "the disk of the node is full or has failed, or records are damaged; `highwater cluster status` says which"
+        }
         87 => "the node refused a record; in a compacted topic, each needs a key",
         29..=31 | 53 => "not allowed for this client; the node's log names the ACL that is missing",
         36 => "the topic exists already",

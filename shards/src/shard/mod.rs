@@ -859,7 +859,7 @@ fn log_recovery(config: &ShardConfig, report: &StorageReport) {
         let loss = if damaged {
             "acknowledged records were lost with it, as `storage.recovery: truncate` allows"
         } else {
-            "it held no acknowledged records"
+            "it looks like a write that a crash has interrupted"
         };
         tracing::warn!(%shard, %file, position, ?reason, bytes_after, "truncated the end of the journal: {loss}");
     }

@@ -178,8 +178,8 @@ pub struct CompactionResult {
 pub enum Failure {
     /// A segment that the job read is corrupt.
     #[error(
-        "{file}: damaged at byte {position}: {what}. The log is not compacted until this is repaired: rebuild this \
-         replica from another one, or delete the records up to the damage"
+        "{file}: damaged at byte {position}: {what}. The log is not compacted until this is repaired, which the node \
+         does by itself from the other replicas; `highwater cluster status` says if it cannot"
     )]
     Damaged {
         /// The corrupt segment file.
