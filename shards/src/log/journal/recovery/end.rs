@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::{JournalRecovery, JournalRecoveryState, READ_BYTES, ScanPosition, ValidEnd, is_zero};
+use super::{JournalRecovery, JournalRecoveryState, PEEK_BYTES, READ_BYTES, ScanPosition, ValidEnd, is_zero};
 use crate::log::FatalReason;
 use crate::log::disk::SECTOR;
 use crate::log::journal::chunk::ChunkHeader;
@@ -15,10 +15,10 @@ impl JournalRecovery {
     /// missing or does not continue the journal, the replay ends at `place`.
     pub(super) fn ends_at(&mut self, place: ScanPosition, reason: Option<CutReason>) {
         let here = ValidEnd { place, reason };
+        self.expect_bytes(place.index, place.position.max(PEEK_BYTES));
         if self.report.chunks == 0
             && let JournalStart::At { resume, .. } = self.start
         {
-            self.damaged |= self.salvages() && place.position > self.size(place.index);
             let is_full = self.size(place.index).saturating_sub(place.position) < SECTOR as u64;
             // If the log ended at the end of a file, the start of the next file has to be checked too.
             let is_sure = self.tail.map_or(!is_full, |tail| tail.reason.is_none());

@@ -476,6 +476,9 @@ impl JournalRecovery {
             self.ends_at(at, None);
             return;
         }
+        if self.belongs_here(&header, at) {
+            self.expect_bytes(at.index, at.position + header.len() as u64);
+        }
         let reason = if !self.belongs_here(&header, at) || header.len() as u64 > left.min(CHUNK_BYTES_MAX) {
             Some(CutReason::Misplaced)
         } else if at.position == SECTOR as u64 && !self.begins_file(&header) {

@@ -35,7 +35,7 @@ pub(super) struct Salvage {
 }
 
 impl JournalRecovery {
-    pub(super) fn salvages(&self) -> bool {
+    fn salvages(&self) -> bool {
         self.config.on_damage == OnDamage::Repair
     }
 
@@ -62,17 +62,18 @@ impl JournalRecovery {
         }
     }
 
+    /// Notes that a file once had `bytes`. Files are created whole, so no crash makes one shorter.
+    pub(super) fn expect_bytes(&mut self, index: usize, bytes: u64) {
+        self.damaged |= self.salvages() && self.size(index) < bytes;
+    }
+
     /// Whether the valid data ends at `place` because the file has lost its end.
     pub(super) fn is_cut_short(&self, place: ScanPosition) -> bool {
         let size = self.size(place.index);
-        let overruns = self
-            .salvage
-            .next
-            .is_some_and(|(at, header)| at.index == place.index && at.position + header.len() as u64 > size);
         self.salvages()
             && place.index < self.files.len()
             && size < self.config.file_bytes
-            && (place.position + SECTOR as u64 > size || overruns)
+            && place.position + SECTOR as u64 > size
     }
 
     /// Looks at a sector behind the end of the valid data.

@@ -37,6 +37,13 @@ fn cut(rig: &mut Rig, entry: usize) {
     file.truncate(at + 100);
 }
 
+fn cut_within_a_long_chunk(rig: &mut Rig) {
+    rig.sync(5000);
+    rig.run();
+    let (file, at) = place(rig, 40);
+    file.truncate(at + SECTOR + 100);
+}
+
 fn losses(rig: &Rig) -> Vec<(Option<PartitionId>, Lsn)> {
     let loss = |event: &JournalEvent| match *event {
         JournalEvent::Lost { partition, upto } => Some((partition, upto)),
@@ -78,7 +85,7 @@ fn assert_lost(rig: &mut Rig, lost: Range<usize>) {
 #[test]
 fn damage_costs_only_the_chunks_that_it_hits() {
     type Harm = fn(&mut Rig);
-    let cases: [(Harm, Range<usize>); 13] = [
+    let cases: [(Harm, Range<usize>); 16] = [
         (|rig| flip(rig, 0, 300), 0..1),
         (|rig| flip(rig, 14, 300), 14..15),
         (|rig| flip(rig, 20, CHUNK_HEADER_BYTES + ENTRY_HEADER_BYTES - 1), 20..21),
@@ -90,6 +97,9 @@ fn damage_costs_only_the_chunks_that_it_hits() {
         (|rig| rig.disk.raw(1)[3 * SECTOR + 200..7 * SECTOR].fill(0), 17..21),
         (|rig| cut(rig, 20), 20..30),
         (|rig| cut(rig, 36), 36..40),
+        (|rig| cut(rig, 30), 30..40),
+        (|rig| rig.disk.raw(2).clear(), 30..40),
+        (cut_within_a_long_chunk, 40..41),
         (|rig| drop(rig.disk.files.remove(&name(0))), 0..15),
         (|rig| drop(rig.disk.files.remove(&name(1))), 15..30),
     ];
