@@ -420,20 +420,21 @@ impl Candidacies {
             may_supply: true,
             log_info: Some(log),
         };
-        // Where the whole ISR commits, a sound holder has all that it needs.
-        let copies = replicas.partitions[slot].quorum.is_some()
-            || (!log.trust.may(Privilege::Vouch) && core.peers.all_support_veto());
+        let copies = replicas.partitions[slot].quorum.is_some() || core.peers.all_support_veto();
+        // A node that may not lead is never a candidate, so it cannot say itself that its repair has failed.
+        let has_failed = candidate.overdue_at <= core.now && candidate.tail.has_failed(core.now);
+        let position = |answer: &HeldSubscription| {
+            let mut log = answer.position();
+            log.is_beyond_repair |= has_failed && !core.peers.may_be_successor(answer.node);
+            log
+        };
         let others = self.others(slot).map(|node| ElectionReplica {
             node,
             is_eligible: assignment.isr.contains(&node) || elr.contains(&node),
             is_running: core.peers.is_running(node),
             may_lead: core.peers.may_be_successor(node),
             may_supply: copies,
-            log_info: candidate
-                .answers
-                .iter()
-                .find(|answer| answer.node == node)
-                .map(HeldSubscription::position),
+            log_info: candidate.answers.iter().find(|answer| answer.node == node).map(position),
         });
         // Older releases could not confirm a rebuilt log.
         let believes = !core.peers.all_support_veto();

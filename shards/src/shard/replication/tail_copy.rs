@@ -38,6 +38,11 @@ impl TailCopy {
         self.gives_up_at.is_some()
     }
 
+    /// Whether an answer has brought nothing, or the copy takes long.
+    pub fn has_failed(&self, now: Instant) -> bool {
+        self.gives_up_at.is_some_and(|at| at <= now)
+    }
+
     pub fn has_asked(&self, source: (ConnId, Handle)) -> bool {
         self.asked == Some(source)
     }

@@ -46,6 +46,8 @@ pub(super) struct World {
     pub by_quorum: bool,
     /// Nodes that get no assignments, and whose ISR proposals are lost.
     pub deaf: BTreeSet<NodeId>,
+    /// What nodes hear from their next start on.
+    pub may_not_lead: Option<NodeId>,
     /// The files of the nodes that are down.
     disks: BTreeMap<NodeId, Files>,
     /// Nodes that put off their compaction, from the next assignment on.
@@ -132,6 +134,7 @@ impl World {
             succession: None,
             by_quorum,
             deaf,
+            may_not_lead: None,
             disks,
             uncompacted,
             written,
@@ -278,6 +281,7 @@ impl World {
             let repairs = self.repairing.contains(&node);
             PeerCapabilities {
                 repairs,
+                may_lead: self.may_not_lead != Some(node),
                 reports_stalls: repairs,
                 supports_space: repairs,
                 supports_veto: repairs && !self.before_level_10.contains(&node),
