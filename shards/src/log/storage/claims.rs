@@ -4,8 +4,9 @@
 //! not name. So exactly one shard may take each log, and it must not trust a checkpoint from before a handoff. Any of the
 //! checkpoints, the journals and the database may be an older copy.
 //!
-//! A checkpoint or journal that has a log *claims* it. Journals are read in full only if the checkpoints, the folders and the
-//! database disagree. The shard whose claim reaches furthest then gets the log, and rebuilds it from the folder.
+//! A checkpoint or journal that has a log *claims* it. Journals are read in full only if a checkpoint is missing, or
+//! if the checkpoints, the folders and the database disagree. The shard whose claim reaches furthest then gets the log, and
+//! rebuilds it from the folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -144,9 +145,9 @@ pub fn check_homes(
     // The note of an unfinished handoff may be an older copy, and no other node has what it would cut off.
     let unfinished = claims.homes.arrivals.iter().filter(|(_, arrival)| arrival.from.is_some());
     doubted.extend(unfinished.map(|(&partition, _)| partition).filter(|&of| replicas(of) == 1));
-    if !doubted.is_empty() {
+    if !doubted.is_empty() || claims.starts.contains(&JournalStart::Begin) {
         for shard in (0..shards).map(ShardId) {
-            claims.read_journal(shard, &doubted);
+            claims.read_journal(shard, &mut doubted);
         }
     }
     doubted.into_iter().for_each(|partition| claims.decide(partition, replicas(partition)));
@@ -263,10 +264,11 @@ impl<F: NodeFiles> LogClaims<'_, F> {
         ReadOnlyReplay::new(shard, self.starts[usize::from(shard.0)], self.files.journal_file_bytes())
     }
 
-    /// Adds the shard's journal to the claims on the `doubted` logs.
-    fn read_journal(&mut self, shard: ShardId, doubted: &BTreeSet<PartitionId>) {
+    /// Adds the shard's journal to the claims on the `doubted` logs. Each log without a home becomes one of those.
+    fn read_journal(&mut self, shard: ShardId, doubted: &mut BTreeSet<PartitionId>) {
         let mut replay = self.replay(shard);
         while let Some((partition, lsn, entry)) = replay.next(self.files, u64::MAX) {
+            doubted.extend(self.homes.of(partition).is_none().then_some(partition));
             if doubted.contains(&partition) {
                 self.all.entry((partition, shard)).or_default().on_entry(lsn, &entry);
             }

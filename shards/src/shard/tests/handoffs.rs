@@ -412,18 +412,26 @@ fn a_crash_while_a_replica_that_has_moved_is_dropped_starts_no_dispute() {
 /// The database is older than the topic, and only the lost checkpoint said that the log has left its first shard.
 #[test]
 fn a_log_without_a_placement_and_a_folder_is_recovered_by_one_shard() {
-    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
-    home.assign(0, Some(NODE), 0, PartitionConfig::default());
-    write(&mut home, 0);
-    hand_off(&mut home, &mut other);
-    write(&mut other, 1);
-    home.files.remove(&FileName::Checkpoint);
-    pass_folders(&mut other.files, &mut Files::new());
-    let mut files = [home.files, other.files];
-    let homes = check_homes(ShardPlacements::default(), 2, &mut files, |_| 0);
-    let holds =
-        |(shard, files)| start(shard, files, homes.clone()).shard.replicas.slot(partition(0)).is_some();
-    assert_eq!(Vec::from_iter((0..).zip(files).map(holds)), [false, true]);
+    for is_checkpointed in [true, false] {
+        let [mut home, mut other] =
+            [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+        home.assign(0, Some(NODE), 0, PartitionConfig::default());
+        write(&mut home, 0);
+        let (_, mail) = send_off(&mut home, &mut other);
+        let before_arriving = other.files[&FileName::Checkpoint].clone();
+        other.handle(mail);
+        write(&mut other, 1);
+        if !is_checkpointed {
+            other.files.insert(FileName::Checkpoint, before_arriving);
+        }
+        home.files.remove(&FileName::Checkpoint);
+        pass_folders(&mut other.files, &mut Files::new());
+        let mut files = [home.files, other.files];
+        let homes = check_homes(ShardPlacements::default(), 2, &mut files, |_| 0);
+        let holds =
+            |(shard, files)| start(shard, files, homes.clone()).shard.replicas.slot(partition(0)).is_some();
+        assert_eq!(Vec::from_iter((0..).zip(files).map(holds)), [false, true], "{is_checkpointed}");
+    }
 }
 
 /// The note loses its state when the replica is taken away, and no checkpoint has had the log yet.
