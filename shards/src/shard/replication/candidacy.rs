@@ -370,8 +370,8 @@ impl Candidacies {
         source: (ConnId, Handle),
         known: EpochEnd,
     ) -> Option<Slot> {
-        let (slot, tail, _) = self.copier_of(source)?;
-        tail.on_tail_diverges(core, replicas, slot, known);
+        let (slot, tail, from) = self.copier_of(source)?;
+        tail.on_tail_diverges(core, replicas, slot, from.node, known);
         Some(slot)
     }
 
@@ -422,10 +422,10 @@ impl Candidacies {
         };
         let copies = replicas.partitions[slot].quorum.is_some() || core.peers.all_support_veto();
         // A node that may not lead is never a candidate, so it cannot say itself that its repair has failed.
-        let has_failed = candidate.overdue_at <= core.now && candidate.tail.has_failed(core.now);
+        let failed = candidate.tail.failed.filter(|_| candidate.overdue_at <= core.now);
         let position = |answer: &HeldSubscription| {
             let mut log = answer.position();
-            log.is_beyond_repair |= has_failed && !core.peers.may_be_successor(answer.node);
+            log.is_beyond_repair |= failed == Some(answer.node) && !core.peers.may_be_successor(answer.node);
             log
         };
         let others = self.others(slot).map(|node| ElectionReplica {

@@ -10,7 +10,7 @@ use super::core::ReplicationCore;
 use super::held_subscription::HeldSubscription;
 use super::relinquish::{cut, reset_log};
 use super::timer::ReplicationTimer;
-use crate::ids::ConnId;
+use crate::ids::{ConnId, NodeId};
 use crate::log::Slot;
 use crate::mail::EpochEnd;
 use crate::marks::{self, RareBranch};
@@ -31,16 +31,13 @@ pub(super) struct TailCopy {
     asked: Option<(ConnId, Handle)>,
     /// The time until which an answer is awaited, or until which nothing is asked after a failure.
     waits_until: Instant,
+    /// The node that has given the last answer, if that was of no use. A full journal here is not its failure.
+    pub failed: Option<NodeId>,
 }
 
 impl TailCopy {
     pub fn has_begun(&self) -> bool {
         self.gives_up_at.is_some()
-    }
-
-    /// Whether an answer has brought nothing, or the copy takes long.
-    pub fn has_failed(&self, now: Instant) -> bool {
-        self.gives_up_at.is_some_and(|at| at <= now)
     }
 
     pub fn has_asked(&self, source: (ConnId, Handle)) -> bool {
@@ -95,18 +92,23 @@ impl TailCopy {
         let before = replicas.partitions[slot].log_end();
         // All records of this log are deleted. Any other source would be passed the lead instead.
         let is_deleted = before <= supply.log_start && supply.batches.is_empty();
+        let mut is_useful = supply.from != before;
         if supply.from == before && is_deleted && !core.peers.may_be_successor(from.node) {
+            is_useful = replicas.partitions[slot].log_start() < supply.log_start;
             reset_log(core, replicas, slot, supply.log_start);
         }
         let mut rest = &supply.batches[..];
         while supply.from == before
             && let Some(newest) = from.asked.last_epoch
-            && let Ok(Some(len)) = append_batch(core, replicas, slot, rest, |partition, header| {
+            && let Ok(appended) = append_batch(core, replicas, slot, rest, |partition, header| {
                 partition.continues(header, newest)
             })
         {
+            is_useful = true;
+            let Some(len) = appended else { break };
             rest = &rest[len..];
         }
+        self.failed = (!is_useful).then_some(from.node);
         let has_grown = replicas.partitions[slot].log_end() > before;
         if has_grown {
             marks::reach(RareBranch::CandidateCopiesTail);
@@ -120,14 +122,17 @@ impl TailCopy {
         core: &mut ReplicationCore,
         replicas: &mut ReplicaCore,
         slot: Slot,
+        from: NodeId,
         known: EpochEnd,
     ) {
         let partition = &replicas.partitions[slot];
         let uncommitted = partition.high_watermark()..partition.log_end();
-        let is_cut = match partition.truncation_for_divergence(known.epoch, known.end) {
-            Truncation::Cut { end } => uncommitted.contains(&end) && cut(core, replicas, slot, end),
-            Truncation::Anew { .. } => false,
+        let end = match partition.truncation_for_divergence(known.epoch, known.end) {
+            Truncation::Cut { end } => Some(end).filter(|end| uncommitted.contains(end)),
+            Truncation::Anew { .. } => None,
         };
+        self.failed = end.is_none().then_some(from);
+        let is_cut = end.is_some_and(|end| cut(core, replicas, slot, end));
         if is_cut {
             marks::reach(RareBranch::CandidateTruncates);
             core.counters.truncations += 1;
