@@ -64,7 +64,7 @@ impl JournalRecovery {
 
     /// Notes that a file once had `bytes`. Files are created whole, so no crash makes one shorter.
     pub(super) fn expect_bytes(&mut self, index: usize, bytes: u64) {
-        self.damaged |= self.salvages() && self.size(index) < bytes;
+        self.damaged |= self.size(index) < bytes;
     }
 
     /// Whether the valid data ends at `place` because the file has lost its end.

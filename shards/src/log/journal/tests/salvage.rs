@@ -115,6 +115,15 @@ fn damage_costs_only_the_chunks_that_it_hits() {
 }
 
 #[test]
+fn an_emptied_file_stops_a_journal_that_refuses_damage() {
+    let mut rig = forty(true);
+    rig.disk.raw(2).clear();
+    rig.begin_incarnation();
+    rig.run();
+    assert!(matches!(rig.fatal, Some(crate::log::FatalReason::JournalDamaged { .. })), "{:?}", rig.fatal);
+}
+
+#[test]
 fn a_flipped_batch_costs_no_other_entry_of_its_chunk_and_names_its_partition() {
     let mut rig = Rig::running();
     for _ in 0..2 {
