@@ -83,7 +83,8 @@ pub struct Partition {
     pub(crate) producer_expiry: Duration,
     ledger: Option<Box<Ledger>>,
     is_fully_replicated: bool,
-    /// Whether a reassignment adds this replica, and nothing relies on its log yet. That log may be from an earlier stay.
+    /// Whether a reassignment adds this replica, and nothing relies on its log yet: it is no holder, and has acknowledged
+    /// nothing in this leader epoch. That log may be from an earlier stay.
     pub(crate) is_added: bool,
     pub(crate) has_other_replicas: bool,
     joined: Option<JoinedEpoch>,

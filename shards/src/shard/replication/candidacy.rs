@@ -121,10 +121,13 @@ impl Candidacies {
     }
 
     /// Gives a replica what was announced for its new assignment.
-    pub fn apply_announced(&mut self, id: PartitionId, partition: &mut Partition) {
+    pub fn apply_announced(&mut self, assignment: &Assignment, partition: &mut Partition) {
+        let id = assignment.partition;
         partition.quorum = self.quorums.remove(&id);
         partition.veto = self.vetoes.remove(&id);
-        partition.is_added = self.added.remove(&id);
+        // A replica that leaves ends the leader epoch, so no new stay begins within one.
+        let goes_on = partition.follower().is_some_and(|follower| follower.epoch == assignment.leader_epoch);
+        partition.is_added = self.added.remove(&id) && (partition.is_added || !goes_on);
     }
 
     pub fn forget_announced(&mut self) {

@@ -235,6 +235,47 @@ fn a_returning_replica_keeps_no_record_whose_tombstone_the_others_have_removed()
     world.assert_table(&["a=kept"]);
 }
 
+/// C has acknowledged its log, so its leader may have proposed it for the ISR, whatever C has heard of that.
+fn assert_kept_after_a_broken_stream(mut world: World) {
+    let end = world.replica(world.leader(), 0).log_end();
+    assert_eq!(world.replica(C, 0).log_end(), end);
+    assert!(!world.state.isr.contains(&C));
+    world.cut_off(C);
+    world.cut_off.clear();
+    assert!(!world.pass_until(5 * SECOND, |cluster| cluster.replica(C, 0).log_end() < end));
+}
+
+#[test]
+fn an_added_replica_that_leaves_the_elr_keeps_the_log_that_it_has_acknowledged() {
+    let mut world = World::new(RecordLocation::Compacted, 0);
+    world.uncompacted.insert(C);
+    world.publish();
+    world.churn();
+    world.stop(&[C, A, B]);
+    world.start_up(&[B, A]);
+    world.pass(3 * SECOND);
+    let leader = world.leader();
+    world.deaf.insert(leader);
+    world.start_up(&[C]);
+    world.pass(SECOND);
+    world.added = Some(C);
+    world.publish();
+    assert_kept_after_a_broken_stream(world);
+}
+
+/// Beside a release that does not say how far it has compacted, the leader waits for nobody.
+#[test]
+fn an_added_replica_keeps_the_log_that_it_has_acknowledged_while_its_leader_compacts() {
+    let mut world =
+        World::of(RecordLocation::Compacted, 0, &[A, B], |cluster| cluster.repairing = [A, C].into());
+    world.uncompacted.insert(C);
+    world.added = Some(C);
+    world.reassign(&ALL);
+    world.deaf.insert(A);
+    world.churn();
+    assert_kept_after_a_broken_stream(world);
+}
+
 #[test]
 fn a_stale_log_is_also_recopied_from_a_restarted_leader_that_only_copied_the_compacted_log() {
     let mut world = with_a_stale_log(&[A]);

@@ -39,8 +39,9 @@ pub(super) struct World {
     pub elr: Vec<NodeId>,
     /// The last leader epoch with a veto.
     pub veto: Option<(LeaderEpoch, Veto)>,
-    /// What the leader is to drain for, from the next assignment on.
+    /// The node that a reassignment adds, from the next assignment on.
     pub added: Option<NodeId>,
+    /// What the leader is to drain for, from the next assignment on.
     pub succession: Option<Succession>,
     /// Whether two replicas commit a record, from the next assignment on.
     pub by_quorum: bool,

@@ -59,7 +59,7 @@ impl ShardReplication {
                 marks::reach(RareBranch::CompactionMeetsNewReplica);
             }
         }
-        self.candidacies.apply_announced(assignment.partition, partition);
+        self.candidacies.apply_announced(assignment, partition);
         replicas.distrust_if_tail_suspect(slot);
         replicas.learn_history(slot);
         let awaits_history = self.history_waits.is_waiting(slot, assignment.leader_epoch);

@@ -65,6 +65,8 @@ impl Following {
         } else if self.awaits_checkpoint(replicas, slot) {
             false
         } else {
+            // It acknowledges next, and may then enter the ISR before it hears of that.
+            replicas.partitions[slot].is_added = false;
             return true;
         };
         unsubscribe(core, conn, handle);
