@@ -82,7 +82,7 @@ pub(super) enum Decision {
 pub(super) enum Victory {
     /// The other logs show that it is beyond repair, so it has to decide again.
     Revoked,
-    /// It has yet to read its producers and transactions, to find room in its journal, or to flush what it has copied.
+    /// It has yet to read its producers and transactions, to find room in its journal, or to flush its log.
     Deferred,
     /// It is to take its role, and then to answer the subscriptions that it has held.
     Leads(Box<Assignment>, Vec<HeldSubscription>),
@@ -626,7 +626,7 @@ impl Candidacies {
         }
         // Without a quorum it is the only member of the ISR, which has all committed records on its disk.
         let is_stored = partition.ends().of(partition.durability()) == partition.log_end();
-        if !is_stored && partition.quorum.is_none() && self.all[&slot].tail.has_begun() {
+        if !is_stored && partition.quorum.is_none() {
             core.after_flush.insert((replicas.storage.last_marker(), slot));
             return Victory::Deferred;
         }

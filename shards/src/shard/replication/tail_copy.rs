@@ -36,10 +36,6 @@ pub(super) struct TailCopy {
 }
 
 impl TailCopy {
-    pub fn has_begun(&self) -> bool {
-        self.gives_up_at.is_some()
-    }
-
     pub fn has_asked(&self, source: (ConnId, Handle)) -> bool {
         self.asked == Some(source)
     }
