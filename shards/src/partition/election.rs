@@ -116,7 +116,8 @@ pub(crate) fn decide(voters: &[ElectionReplica], needed: usize, wait: CandidateW
     let contenders = answers(voters).filter(|(voter, log)| is_contender(voter, log));
     let best = contenders.rev().max_by_key(|(voter, log)| {
         let has_committed = !lacks_any_committed(voters, log);
-        (has_committed, rank(log), !log.lacks_producer_state, voter.may_lead && voter.is_running)
+        let can_lead = voter.may_lead && voter.is_running;
+        (has_committed, rank(log), !log.lacks_producer_state, can_lead, voter.is_eligible)
     });
     let Some((best, best_log)) = best else { return ElectionVerdict::Stuck };
     let is_outranked =
@@ -255,6 +256,13 @@ mod tests {
         assert_eq!(verdict([short, long, None], CandidateWait::Waiting), best(2));
         assert_eq!(verdict([long, long, long], CandidateWait::Waiting), best(1));
         assert_eq!(verdict([short, short, long], CandidateWait::Waiting), best(3));
+    }
+
+    #[test]
+    fn of_equal_logs_a_holder_wins_since_it_has_flushed_what_is_committed() {
+        let mut all = voters([Some(log(1, 5)), Some(log(1, 9)), Some(log(1, 9))]);
+        all.swap(1, 2);
+        assert_eq!(decide(&all, 1, CandidateWait::Waiting), best(2));
     }
 
     #[test]
