@@ -98,7 +98,12 @@ pub(super) fn on_supply_read(
     let compactable = if partition.config().log.compact { partition.decided_end() } else { Offset::ZERO };
     let want = RangeRequest { cleaned: want.cleaned.max(compactable), ..want };
     let (batches, resumes) = match result {
-        Ok(batches) if want.from >= partition.log_start() => (wanted(partition, want, batches), want.to),
+        Ok(batches) if want.from >= partition.log_start() && !batches.is_empty() => {
+            // If it withholds the first batch, it does not lack that, and only waits for its marker.
+            let batches = wanted(partition, want, batches);
+            let resumes = if batches.is_empty() { want.from } else { want.to };
+            (batches, resumes)
+        }
         Err(ReadFault::Hole { to, .. }) => (Bytes::new(), to),
         // The replica does not know yet which records it lacks.
         Err(_) => (Bytes::new(), want.from),

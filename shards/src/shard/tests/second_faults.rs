@@ -361,6 +361,28 @@ fn a_follower_that_lacks_the_abort_marker_brings_no_aborted_record_into_a_copied
 }
 
 #[test]
+fn a_batch_is_not_called_lost_while_a_follower_has_it_and_waits_for_its_marker() {
+    let mut world = World::of(RecordLocation::Compacted, 0, &[A, C], |_| {});
+    world.state.config.isr_min = 1;
+    world.uncompacted.extend([A, C]);
+    world.publish();
+    world.rig(A).send(P, 0, "k=committed");
+    TABLE.into_iter().for_each(|text| world.write(text));
+    world.pass(SECOND);
+    world.crash(&[C]);
+    world.write_numbered(0..40);
+    world.rig(A).end(P, Commit);
+    world.verify(&[A]);
+    world.damage_segment(A, "k=committed", InjectedDamage::Record);
+    world.verify(&[A]);
+    world.rig(A).handle(Input::Control(FromControl::CatchUpLimit(Some(300))));
+    world.start_up(&[C]);
+    let is_called_lost = |cluster: &Cluster| cluster.replica(A, 0).repairability.is_unrepairable;
+    assert!(!world.pass_until(2 * WAIT, is_called_lost));
+    assert!(world.consume().unwrap().contains(&"k=committed".into()));
+}
+
+#[test]
 fn a_leader_says_so_if_it_and_all_followers_have_lost_tombstones() {
     let mut world = World::of(RecordLocation::Compacted, 0, &[A, B, C], |_| {});
     world.uncompacted.extend([B, C]);
