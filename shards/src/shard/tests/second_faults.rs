@@ -360,20 +360,35 @@ fn a_follower_that_lacks_the_abort_marker_brings_no_aborted_record_into_a_copied
     world.assert_table(&TABLE.into_iter().chain(["m=missed"]).collect::<Vec<_>>());
 }
 
-#[test]
-fn a_batch_is_not_called_lost_while_a_follower_has_it_and_waits_for_its_marker() {
+/// A has lost the batch of a committed transaction. C is down, and has that batch but not its marker.
+fn with_a_batch_that_its_follower_withholds() -> World {
     let mut world = World::of(RecordLocation::Compacted, 0, &[A, C], |_| {});
     world.state.config.isr_min = 1;
     world.uncompacted.extend([A, C]);
     world.publish();
     world.rig(A).send(P, 0, "k=committed");
-    TABLE.into_iter().for_each(|text| world.write(text));
     world.pass(SECOND);
     world.crash(&[C]);
     world.write_numbered(0..40);
     world.rig(A).end(P, Commit);
     world.verify(&[A]);
     world.damage_segment(A, "k=committed", InjectedDamage::Record);
+    world
+}
+
+#[test]
+fn a_leader_says_so_if_its_follower_waits_for_a_marker_behind_a_lost_record() {
+    let mut world = with_a_batch_that_its_follower_withholds();
+    world.damage_segment(A, &numbered(0), InjectedDamage::Record);
+    world.verify(&[A]);
+    world.start_up(&[C]);
+    world.pass(2 * WAIT);
+    assert_eq!(world.repair_stats(A).unrepairable_replicas, 1);
+}
+
+#[test]
+fn a_batch_is_not_called_lost_while_a_follower_has_it_and_waits_for_its_marker() {
+    let mut world = with_a_batch_that_its_follower_withholds();
     world.verify(&[A]);
     world.rig(A).handle(Input::Control(FromControl::CatchUpLimit(Some(300))));
     world.start_up(&[C]);

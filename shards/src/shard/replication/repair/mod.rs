@@ -96,16 +96,17 @@ impl Suppliers<'_> {
             || self.candidacies.answers(slot).iter().any(|answer| answer.id() == source)
     }
 
-    /// Returns the end of the longest follower of a stale leader, if each is stale too or ends in a hole. Such a leader
-    /// fills no hole, so no follower would ever become whole and take the lead.
+    /// Returns the end of the longest follower of a compacted log, if each ends in a hole or is stale like the leader. No
+    /// pass may show that loss: a stale leader fills no hole, and these followers get no further markers (rule R42a).
     pub fn stuck_followers_end(self, replicas: &ReplicaCore, slot: Slot) -> Option<Offset> {
         let end = self.leading.log_infos(slot).map(|(_, log)| log.log_end).max()?;
-        let is_stuck = replicas.has_lost_tombstones(slot, Offset::ZERO)
+        let is_stale = replicas.has_lost_tombstones(slot, Offset::ZERO);
+        let is_stuck = (is_stale || replicas.partitions[slot].config().log.compact)
             && self.leading.log_infos(slot).count() == self.candidacies.others(slot).count()
             && self
                 .leading
                 .log_infos(slot)
-                .all(|(_, log)| log.is_stale || replicas.is_in_hole(slot, log.log_end));
+                .all(|(_, log)| (is_stale && log.is_stale) || replicas.is_in_hole(slot, log.log_end));
         is_stuck.then_some(end)
     }
 }
