@@ -47,6 +47,10 @@ impl Applier<'_> {
     pub fn apply_note(&mut self, slot: Slot, lsn: Lsn, note: Note) {
         let log = self.core.logs.get_mut(slot).expect("the caller found it");
         let partition = log.partition;
+        let displaced = match note {
+            Note::Truncated { end } => log.tail.straddling(end),
+            Note::Started { .. } | Note::Dropped => None,
+        };
         let gone = log.note(lsn, note);
         if note == Note::Dropped && matches!(log.task(), Some(LogTask::Wait)) {
             log.work.task = None;
@@ -65,6 +69,10 @@ impl Applier<'_> {
             self.core.reader.forget_log(partition);
             self.agenda.obsolete.on_dropped(partition);
             self.agenda.forget(self.core, slot);
+        }
+        // Such a batch is of another history, and has stood where records belong (rule R62d).
+        if let Some(hole) = displaced.filter(|_| self.core.is_repair_enabled) {
+            self.damages.add_hole(self.core, self.agenda, slot, hole);
         }
         self.damages.trim(self.core, self.agenda, slot);
         self.backlog.evict(self.core);

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use super::agenda::Agenda;
 use super::core::StorageCore;
+use super::log::PartitionLog;
 use super::{RepairEvent, StorageEvent};
 use crate::ids::Offset;
 use crate::log::Slot;
@@ -66,6 +67,29 @@ impl Damages {
 
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
         self.damaged.keys().copied()
+    }
+
+    /// Panics if a replicated log that is not compacted lacks an offset outside its holes. Reads would pass over it.
+    pub fn check_invariants(&self, core: &StorageCore) {
+        for slot in core.logs.slots() {
+            let is_dense = |log: &&PartitionLog| {
+                log.is_compared && !log.config.compact && !log.is_rebuilt && log.notes.is_empty()
+            };
+            let Some(log) = core.logs.live(slot).filter(is_dense) else { continue };
+            let segments = log.segments.iter().map(|segment| (segment.base, segment.end));
+            let batches = log.tail.unmoved().map(|batch| (batch.base, batch.next));
+            let mut reached = log.start;
+            for (base, end) in segments.chain(batches).chain([(log.end, log.end)]) {
+                let hole = self.of(slot).and_then(|damage| damage.hole_from(reached));
+                let is_known = hole.is_some_and(|hole| hole.start <= reached && base <= hole.end);
+                assert!(
+                    base <= reached || is_known,
+                    "{} lacks {reached}..{base} without a hole",
+                    log.partition
+                );
+                reached = reached.max(end);
+            }
+        }
     }
 
     /// Forgets the damage that came from a checkpoint which recovery cannot use.

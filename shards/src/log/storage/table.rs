@@ -1,5 +1,7 @@
 //! The logs of one shard, by slot and by partition. A slot is never used for a second log.
 
+use std::ops::Range;
+
 use super::log::{HandoffStage, PartitionLog, PendingNote};
 use crate::ids::{Map, Offset, PartitionId};
 use crate::log::disk::SegmentName;
@@ -54,9 +56,14 @@ impl LogTable {
     ///
     /// If so, their absence from the files is not corruption: the entry may have removed them before the restart.
     pub fn has_pending_truncation(&self, slot: Slot, end: Offset) -> bool {
+        self.has_pending_removal(slot, Offset(end.0.saturating_sub(1))..end)
+    }
+
+    /// Whether one pending journal entry will remove all of `offsets`.
+    pub fn has_pending_removal(&self, slot: Slot, offsets: Range<Offset>) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
-            Note::Truncated { end: cut } => cut < end,
-            Note::Started { start } => start >= end,
+            Note::Truncated { end } => end <= offsets.start,
+            Note::Started { start } => start >= offsets.end,
             Note::Dropped => true,
         };
         self.get(slot).is_some_and(|log| log.notes.iter().any(takes_away))

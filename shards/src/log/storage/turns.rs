@@ -98,6 +98,7 @@ impl Storage {
             self.turns.next_tick = now + SLOW_TICK;
             if self.turns.checks_logs {
                 self.core.logs.iter_mut().for_each(|log| log.check_invariants());
+                self.damages.check_invariants(&self.core);
             }
         }
         let walk = &mut Walk { replicas, asks_all, has_woken: false };

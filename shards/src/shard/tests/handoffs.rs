@@ -515,3 +515,30 @@ fn an_arrival_whose_records_are_all_in_the_journal_is_not_taken_for_lost() {
     rig.assign(0, Some(NODE), 1, PartitionConfig::default());
     write(&mut rig, 1);
 }
+
+/// Without its checkpoint and the note of the way back, the first shard replays both stays as one.
+#[test]
+fn a_replayed_truncation_within_a_batch_of_an_earlier_stay_leaves_a_hole() {
+    let truncate = |rig: &mut Rig, end| {
+        let replicas = &mut rig.shard.replicas;
+        let slot = replicas.slot(partition(0)).unwrap();
+        replicas.storage.truncate(rig.now, slot, Offset(end)).unwrap();
+        replicas.partitions[slot].rewind(Offset(end));
+        rest(rig);
+    };
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+    home.assign(0, Some(NODE), 0, PartitionConfig::default());
+    write(&mut home, 0);
+    let long = (0..3).fold(BatchBuilder::new(), |batch, _| batch.record(1000, None, Some(b"old")));
+    home.append(0, Acks::All, long.build());
+    rest(&mut home);
+    hand_off(&mut home, &mut other);
+    truncate(&mut other, 1);
+    (1..4).for_each(|offset| write(&mut other, offset));
+    hand_off(&mut other, &mut home);
+    truncate(&mut home, 3);
+    write(&mut home, 3);
+    home.files.remove(&FileName::Checkpoint);
+    let replicas = start(0, home.files, ShardPlacements::default()).shard.replicas;
+    assert_eq!(replicas.holes(replicas.slot(partition(0)).unwrap()), [Offset(1)..Offset(3)]);
+}

@@ -178,7 +178,7 @@ impl Rig {
 
     fn of(shard: Shard<Echo>, files: BTreeMap<FileName, Vec<u8>>, now: Instant) -> Self {
         let mut rig = Self {
-            shard,
+            shard: shard.with_wake_up_checks(),
             now,
             files,
             slow: VecDeque::new(),

@@ -1,6 +1,6 @@
 //! The newest batches of a log, which are kept in memory.
 
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 
 use bytes::Bytes;
 
@@ -77,6 +77,13 @@ impl Tail {
             timestamp_ms,
             ..batch
         });
+    }
+
+    /// Returns the offsets before `end` of a batch of records that reaches over it.
+    pub fn straddling(&self, end: Offset) -> Option<Range<Offset>> {
+        let batch = self.batches.get(self.batches.partition_point(|batch| batch.next <= end))?;
+        let has_records = || batch::parse_header(&batch.bytes).is_ok_and(|header| header.records > 0);
+        (batch.base < end && has_records()).then_some(batch.base..end)
     }
 
     /// Removes the batches that end after `end`.

@@ -84,7 +84,7 @@ impl Mover {
         // A log is cut within a batch of records only if that goes as a whole. Any other is from before a truncation (rule
         // R62), and stands where records belong.
         let is_foreign = |frame: &Frame| {
-            let goes = end <= log.start || core.logs.has_pending_truncation(slot, frame.base.plus(1));
+            let goes = end <= log.start || core.logs.has_pending_removal(slot, frame.base..end);
             frame.base < end && frame.header.records > 0 && !goes && core.is_repair_enabled
         };
         let point = match found {

@@ -215,10 +215,11 @@ impl Repairs {
         job.fetch = None;
         marks::reach(RareBranch::RepairSupplied);
         self.counts.fetched_bytes += supply.batches.len() as u64;
-        if let Err(error) = replicas.storage.supply(supply.batches) {
+        if replicas.storage.supply(supply.batches).is_err() {
             let name = replicas.named(replicas.partitions[job.slot].id);
             tracing::warn!(
-                "{name}: refusing the batches from offset {} that a replica sent for a repair: {error}",
+                "{name}: refusing the batches from offset {} that a replica sent for a repair, since they are damaged or \
+                 overlap this log's batches; checking those, and trying again",
                 supply.from
             );
             job.is_given_up = true;
