@@ -3,14 +3,12 @@
 //! That pool panics if it has no thread and cannot start one, and otherwise lets the work wait. So it gets its first
 //! thread at once, and keeps its threads.
 
-#![expect(clippy::disallowed_methods, reason = "driver: waits until a thread is gone")]
-
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use highwater_shards::threads;
+use tokio::io::AsyncWriteExt;
 use tokio::runtime::{Builder, Runtime};
 
 const NAME: &str = "bucket-io";
@@ -22,18 +20,14 @@ pub(super) fn build() -> io::Result<Runtime> {
     let mut builder = Builder::new_current_thread();
     builder.enable_all().thread_name(NAME).max_blocking_threads(THREADS_MAX).thread_keep_alive(TEN_YEARS);
     let runtime = builder.build()?;
-    check_room_for_thread()?;
-    // Another thread may have taken that room since.
-    catch_unwind(AssertUnwindSafe(|| drop(runtime.spawn_blocking(|| ()))))
-        .map_err(|_| threads::explain(NAME, &rustix::io::Errno::AGAIN.into()))?;
+    runtime.block_on(start_first_thread())?;
     Ok(runtime)
 }
 
-fn check_room_for_thread() -> io::Result<()> {
-    let id = threads::spawn(NAME, rustix::thread::gettid)?.join().expect("it only asks for its id");
-    // A thread counts against the limits a little longer than it can be joined.
-    while Path::new(&format!("/proc/self/task/{id}")).exists() {
-        std::thread::sleep(Duration::from_micros(100));
-    }
-    Ok(())
+/// A write to a file is the only work of the pool that fails without a thread, instead of panicking.
+async fn start_first_thread() -> io::Result<()> {
+    let (_reader, writer) = io::pipe()?;
+    let mut file = tokio::fs::File::from_std(OwnedFd::from(writer).into());
+    file.write_all(&[0]).await.map_err(|_| threads::explain(NAME, &rustix::io::Errno::AGAIN.into()))?;
+    file.flush().await
 }
