@@ -51,7 +51,7 @@ pub struct HandoffNote {
     pub since: Position,
     /// The former owner, until both shards have written a checkpoint.
     pub from: Option<ShardId>,
-    /// The log as it arrived, in the format of a checkpoint, until a checkpoint of the new owner has the log.
+    /// The log as it arrived, in the format of a checkpoint, until the new owner has written one.
     pub state: Option<Bytes>,
 }
 

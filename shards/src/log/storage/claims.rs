@@ -67,23 +67,6 @@ struct LogClaim {
     has_gap: bool,
 }
 
-impl HandoffNote {
-    pub(crate) fn sealed(&self) -> Option<LogState> {
-        Checkpoint::parse(self.state.as_ref()?).ok()?.logs.pop()
-    }
-
-    /// Whether the note has a log that was empty. Checkpoints leave such a log out, which would look like a loss.
-    #[doc(hidden)]
-    pub fn has_blank_log(&self) -> bool {
-        self.sealed().is_some_and(|state| state.end == Offset::ZERO && state.segments.is_empty())
-    }
-
-    /// Whether the note can account for the segments in the partition's folder.
-    pub(crate) fn has_segments(&self) -> bool {
-        self.state.is_some() && (self.from.is_some() || !self.has_blank_log())
-    }
-}
-
 impl LogClaim {
     fn of(state: &LogState) -> Self {
         let kind = match is_tombstone(state) {
@@ -206,7 +189,7 @@ impl<F: NodeFiles> LogClaims<'_, F> {
             match self.homes.of(partition).filter(|home| usize::from(home.0) < self.starts.len()) {
                 Some(home) if !self.left.contains(&partition) => {
                     let has_state =
-                        self.homes.arrivals.get(&partition).is_some_and(HandoffNote::has_segments);
+                        self.homes.arrivals.get(&partition).is_some_and(|note| note.state.is_some());
                     if !has_state && !self.all.contains_key(&(partition, home)) {
                         unclaimed[usize::from(home.0)].insert(partition);
                     }
@@ -281,7 +264,7 @@ impl<F: NodeFiles> LogClaims<'_, F> {
         let Some(former) = arrival.from.and_then(|from| self.all.get(&(partition, from))) else {
             return false;
         };
-        let sealed = arrival.sealed();
+        let sealed = arrival.state.as_ref().and_then(|bytes| Checkpoint::parse(bytes).ok()?.logs.pop());
         let of_owner = self.all.get(&(partition, arrival.shard)).copied();
         let is_behind = |known: LogClaim| known.end < former.end && known.epoch <= former.epoch;
         former.kind == LogClaimKind::Held
@@ -315,7 +298,7 @@ impl<F: NodeFiles> LogClaims<'_, F> {
             None if !has_any(LogClaimKind::Dropped) && (home.is_some() || replicas > 0) => {
                 let has_own_rebuild =
                     home.is_some_and(|home| self.starts[usize::from(home.0)] == JournalStart::Begin);
-                let has_state = self.arrival(partition).is_some_and(HandoffNote::has_segments);
+                let has_state = self.arrival(partition).is_some_and(|note| note.state.is_some());
                 if has_own_rebuild || has_state || !self.files.has_segments(partition) {
                     return;
                 }

@@ -542,3 +542,30 @@ fn a_replayed_truncation_within_a_batch_of_an_earlier_stay_leaves_a_hole() {
     let replicas = start(0, home.files, ShardPlacements::default()).shard.replicas;
     assert_eq!(replicas.holes(replicas.slot(partition(0)).unwrap()), [Offset(1)..Offset(3)]);
 }
+
+/// The database is older than the lost checkpoint, so its note has the log as it arrived.
+#[test]
+fn without_a_checkpoint_an_arrival_keeps_the_segments_that_it_has_written_since() {
+    for arrives_with in [0, 1] {
+        let [mut home, mut other] =
+            [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+        home.assign(0, Some(NODE), 0, PartitionConfig::default());
+        (0..arrives_with).for_each(|offset| write(&mut home, offset));
+        let note = HandoffNote { from: None, ..hand_off(&mut home, &mut other) };
+        let mut end = arrives_with;
+        while other.files.contains_key(&FileName::Journal(FileNo(0))) {
+            write(&mut other, end);
+            other.handle(Input::Control(FromControl::Repair(ShardCommand::Verify)));
+            end += 1;
+            assert!(end < 1000, "the journal releases its first file");
+        }
+        other.files.remove(&FileName::Checkpoint);
+        let mut rig = start(1, other.files, homes_with(note));
+        rig.assign(0, Some(NODE), 1, PartitionConfig::default());
+        rest(&mut rig);
+        assert_eq!(rig.shard.snapshot().repair.replicas, [], "{arrives_with}");
+        write(&mut rig, end);
+        let replicas = &rig.shard.replicas;
+        assert_eq!(replicas.storage.start(replicas.slot(partition(0)).unwrap()), Some(Offset::ZERO));
+    }
+}

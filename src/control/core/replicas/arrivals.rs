@@ -68,12 +68,7 @@ impl ArrivalNotes {
         let is_settled = self.is_settled(partition);
         let Some(arrival) = self.all.get_mut(&partition) else { return };
         if arrival.shard == shard {
-            let since = since.unwrap_or(arrival.since);
-            // The state of a blank log holds only in the journal that it was sealed for.
-            if since != arrival.since || !arrival.has_blank_log() {
-                arrival.state = None;
-            }
-            arrival.since = since;
+            (arrival.state, arrival.since) = (None, since.unwrap_or(arrival.since));
             self.unwritten.insert(partition);
         }
         if is_settled {

@@ -178,7 +178,11 @@ impl StorageRecovery {
                     mark_rebuilt(applier.core);
                     self.restore(applier, *state, holes);
                 }
-                Some(RebuildOutput::Done(start)) => self.begin_journal(applier.core, start),
+                Some(RebuildOutput::Done(start)) => {
+                    self.begin_journal(applier.core, start);
+                    // A lost checkpoint may have been newer than the note of an arrival, so any segments come first.
+                    self.restore_arrivals(applier);
+                }
                 None => {}
             }
         }
@@ -306,7 +310,6 @@ impl StorageRecovery {
     }
 
     fn begin_rebuild(&mut self, applier: &mut Applier<'_>, start: RecoverySource) {
-        self.restore_arrivals(applier);
         let rebuild = StorageRebuild::default();
         applier.core.recover_from(start);
         self.stage = StorageRecoveryStage::Rebuilding(Box::new(rebuild));

@@ -326,11 +326,6 @@ impl StorageRebuild {
             {
                 DiskEvent::Read { op, result: Ok(Bytes::new()) }
             }
-            // The logs that arrived with their state are restored already.
-            DiskEvent::FoldersListed { op, result: Ok(mut folders) } => {
-                folders.retain(|&folder| core.logs.slot(folder).is_none());
-                DiskEvent::FoldersListed { op, result: Ok(folders) }
-            }
             event => event,
         };
         self.is_waiting = false;
