@@ -196,10 +196,11 @@ fn is_whole(voters: &[ElectionReplica], log: &ReplicaLogInfo) -> bool {
     !is_damaged && !lacks_any_committed(voters, log)
 }
 
-/// A log that ends in the same epoch as `other`, and no earlier, has all its records.
+/// A log that ends in the same epoch as `other`, and no earlier, has all its records. So has an empty one at its end,
+/// which has deleted them.
 fn has_all_records_of(log: &ReplicaLogInfo, other: &ReplicaLogInfo) -> bool {
     if log.last_epoch != other.last_epoch {
-        return false;
+        return [log.log_start, log.log_end] == [other.log_end; 2];
     }
     log.log_end == other.log_end || (log.log_end > other.log_end && log.last_epoch.is_some())
 }
@@ -269,6 +270,13 @@ mod tests {
     fn the_joined_epoch_outranks_the_epoch_of_the_last_record() {
         let joined = ReplicaLogInfo { joined: Some(LeaderEpoch(3)), ..log(1, 10) };
         assert_eq!(verdict([Some(log(2, 12)), Some(joined), None], CandidateWait::Waiting), best(2));
+    }
+
+    #[test]
+    fn a_log_that_has_deleted_all_records_of_the_best_one_is_enough() {
+        let emptied = ReplicaLogInfo { joined: None, last_epoch: None, log_start: Offset(7), ..log(0, 7) };
+        assert_eq!(verdict([Some(emptied), Some(log(3, 7)), None], CandidateWait::Waiting), best(1));
+        assert_eq!(verdict([Some(emptied), Some(log(3, 8)), None], CandidateWait::Waiting), best(2));
     }
 
     #[test]

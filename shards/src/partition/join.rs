@@ -45,6 +45,15 @@ impl Partition {
         }
     }
 
+    /// Keeps the joined epoch that only the last record shows, because that record is about to be deleted.
+    pub(super) fn keep_last_epoch(&mut self) {
+        if let Some(epoch) = self.position().1
+            && self.joined.is_none_or(|joined| joined.epoch < epoch)
+        {
+            self.join(epoch, Join::Done);
+        }
+    }
+
     /// Forgets an epoch that may be a guess. That of the last record remains.
     pub(crate) fn forget_join(&mut self) {
         self.joined = None;

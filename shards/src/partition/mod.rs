@@ -432,6 +432,9 @@ impl Partition {
         if !is_noted || self.derived_end.is_some() {
             self.skip_derived(start);
         }
+        if start >= self.ends.log {
+            self.keep_last_epoch();
+        }
         self.log_start = self.log_start.max(start);
         // A log that ended before `start` is now empty and continues at `start`.
         self.ends.log = self.ends.log.max(self.log_start);

@@ -404,6 +404,15 @@ fn an_epoch_without_records_is_forgotten_by_a_life_after_it() {
     assert_eq!(next.position(), (Offset(32), Some(LeaderEpoch(5))));
 }
 
+#[test]
+fn a_log_that_is_emptied_after_a_restart_keeps_the_epoch_of_its_last_record() {
+    let mut partition = replica(0, &[], 0);
+    partition.replay(Instant::ZERO, &header(0, 5), Offset(0), false);
+    partition.recovered();
+    partition.start_at(partition.log_end());
+    assert_eq!((partition.position().1, partition.joined_epoch()), (None, Some(LeaderEpoch(5))));
+}
+
 /// The storage lowers its start too, and only a difference to the leader's makes the follower write that down again.
 #[test]
 fn a_truncation_below_the_start_lowers_that_although_the_checkpoint_reflects_it() {
