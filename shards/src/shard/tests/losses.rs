@@ -134,3 +134,28 @@ fn deleted_records_are_no_loss_to_a_sole_replica_that_has_forgotten_its_log_star
     world.written.drain(..20);
     world.assert_whole();
 }
+
+#[test]
+fn an_older_checkpoint_does_not_cost_a_single_replica_the_segments_that_were_compacted_since() {
+    let mut world = World::of(RecordLocation::Compacted, 0, &[A], |_| {});
+    world.uncompacted.insert(A);
+    world.publish();
+    ["a=1", "b=1", "a=2", "c=1", "b=2", "c=", "d=1", "d=2"].into_iter().for_each(|text| world.write(text));
+    world.stop(&[A]);
+    let older = world.files(A)[&FileName::Checkpoint].clone();
+    world.uncompacted.clear();
+    world.start_up(&[A]);
+    world.churn();
+    world.stop(&[A]);
+    world.files(A).insert(FileName::Checkpoint, older);
+    world.start_up(&[A]);
+    // This also replaces the journal's files.
+    world.verify(&[A]);
+    world.pass(10 * SECOND);
+    assert!(matches!(world.consume(), Err(PartitionError::Damaged { .. })));
+    // The log advises this.
+    world.stop(&[A]);
+    world.files(A).remove(&FileName::Checkpoint);
+    world.start_up(&[A]);
+    world.assert_table(&["a=2", "b=2", "d=2"]);
+}

@@ -73,6 +73,8 @@ pub(super) struct PartitionLog {
     pub has_arrived: bool,
     /// Whether other replicas can repair the log, so that older copies of its segments count as damage (rule R62).
     pub is_compared: bool,
+    /// Whether the partition had no other replica when the node started.
+    pub was_only_copy: bool,
     pub work: FileWork,
     /// When retention next checks the log. Normally this is when the first segment expires.
     pub expiry: LogTimer,
@@ -181,6 +183,7 @@ impl PartitionLog {
             is_rebuilt: false,
             has_arrived: false,
             is_compared: false,
+            was_only_copy: false,
             work: FileWork::default(),
             expiry: LogTimer::default(),
             roll: LogTimer::default(),

@@ -226,6 +226,7 @@ impl Mover {
                     return core.fail(FatalReason::SegmentDamaged { file, position: segment.bytes, what });
                 }
                 scrubber.on_file_missing_or_short(core, agenda, damages, slot, &segment);
+                keep_compacted_strays(core, slot, &mut todo);
             } else {
                 // The note may leave a part of the segment.
                 scrubber.check_segment(core, slot, segment.base);
@@ -321,6 +322,22 @@ impl Mover {
             None => apply_effect(core, agenda, slot, then),
         }
         agenda.requeue_if_pending(core, slot);
+    }
+}
+
+/// Spares the compacted stray files of an only copy that lacks a segment. They may be what has replaced that segment.
+fn keep_compacted_strays(core: &StorageCore, slot: Slot, todo: &mut VecDeque<FileChange>) {
+    let Some(log) = core.logs.get(slot).filter(|log| log.was_only_copy) else { return };
+    let before = todo.len();
+    todo.retain(|it| !matches!(it, FileChange::Remove(FileName::Segment(name)) if name.compactions() > 0));
+    if todo.len() < before {
+        let shard = core.config.journal.shard;
+        tracing::error!(
+            partition = %log.partition,
+            "a segment is missing, and the folder has compacted segments that the checkpoint does not know, so the \
+             checkpoint may be an older copy; before you accept a loss, stop the node, copy its data directory, remove \
+             journal-{shard}/checkpoint, and start the node, which then rebuilds its logs from their segments"
+        );
     }
 }
 

@@ -181,6 +181,7 @@ impl StorageRecovery {
                 Some(RebuildOutput::Done(start)) => {
                     self.begin_journal(applier.core, start);
                     // A lost checkpoint may have been newer than the note of an arrival, so any segments come first.
+                    // The stage must have changed, or these logs would count as rebuilt.
                     self.restore_arrivals(applier);
                 }
                 None => {}
@@ -358,6 +359,7 @@ impl StorageRecovery {
         log.segments = Segments::new(std::mem::take(&mut state.segments));
         log.is_rebuilt = (is_rebuilt && applier.core.is_repair_enabled)
             || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));
+        log.was_only_copy = !self.homes.is_replicated(state.partition);
         log.stray_files = if is_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };
         if is_rebuilt {
             // It is not known which parts of a rebuilt log are durable.
