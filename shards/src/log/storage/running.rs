@@ -272,10 +272,12 @@ impl Storage {
         self.pump();
         self.reads.drain(&mut self.core, &self.damages, &mut self.scrubber);
         let journal = self.core.journal.as_deref();
-        let has_tried =
-            |_: &mut _| journal.is_some_and(|journal| journal.stats().files > 0 || journal.cannot_grow());
-        self.core.events.extend(self.unreported.take_if(has_tried).map(StorageEvent::Recovered));
-        if self.owes_first_checkpoint && journal.is_some_and(|journal| journal.stats().files > 0) {
+        let has_file = journal.is_some_and(|journal| journal.stats().files > 0);
+        // A shard that has lost its journal starts on a full disk too, so that topics can be deleted. A new one waits.
+        let goes_without = !self.owes_first_checkpoint && journal.is_some_and(|it| it.cannot_grow());
+        let report = self.unreported.take_if(|_| has_file || goes_without);
+        self.core.events.extend(report.map(StorageEvent::Recovered));
+        if self.owes_first_checkpoint && has_file {
             self.owes_first_checkpoint = false;
             self.agenda.checkpoint.need();
         }

@@ -10,7 +10,7 @@ use crate::ids::Offset;
 use crate::log::disk::{DiskOp, FileName, SECTOR, SegmentName};
 use crate::log::journal::{AppendRefused, OnDamage, Urgency};
 use crate::log::room::Shortage;
-use crate::log::storage::StorageConfig;
+use crate::log::storage::{OwnedPartitions, StorageConfig};
 
 const FILE_BYTES: usize = 128 * 1024;
 const DISK_BYTES: usize = 24 * FILE_BYTES;
@@ -579,6 +579,24 @@ fn node_killed_with_unmoved_records(room_kib: usize) -> Node {
     node.rig.disk.size = Some(node.rig.disk.used() + room_kib * 1024);
     node.least_free = u64::MAX;
     node
+}
+
+/// Otherwise the next start would find partitions without a journal, and take their records for lost.
+#[test]
+fn on_a_full_disk_a_shard_starts_without_a_journal_only_if_it_has_lost_one() {
+    for is_new in [true, false] {
+        let mut config = small_config();
+        config.journal.on_damage = OnDamage::Repair;
+        config.owned = OwnedPartitions::Listed(BTreeSet::from_iter((!is_new).then(|| partition(0))).into());
+        let mut rig = Rig::with(config, 0);
+        rig.storage.repair(None);
+        rig.disk.size = Some(0);
+        (0..10).for_each(|_| rig.tick(500));
+        assert_eq!(rig.report.is_none(), is_new);
+        rig.disk.size = None;
+        (0..10).for_each(|_| rig.tick(500));
+        assert!(rig.report.is_some() && rig.fatal.is_none());
+    }
 }
 
 #[test]
