@@ -85,7 +85,7 @@ impl AcceptLossArgs {
                 }
             };
             show(out, self.admin.json, &text, &json!({ "executed": false, "partitions": losses }))?;
-            return check_listed(&survey);
+            return check_complete(&survey, &losses);
         }
         table.render("").lines().for_each(step);
         let after = self.give_up(node, &losses)?;
@@ -111,7 +111,7 @@ impl AcceptLossArgs {
         )?;
         match after.replicas.first().filter(|_| !left.is_empty()) {
             Some(first) => Err(refused(printable(&format!("not finished: {}", first.summary())))),
-            None => check_listed(&survey),
+            None => check_complete(&survey, &losses),
         }
     }
 
@@ -155,7 +155,7 @@ impl AcceptLossArgs {
                 false if !losses.is_empty() => continue,
                 false => "",
             };
-            refusals.push(printable(&format!("{}: {}{otherwise}", it.summary(), advice(it))));
+            refusals.push(printable(&format!("{}: {}{otherwise}", it.summary(), next_step(it))));
         }
         if refusals.is_empty() {
             Ok(losses)
@@ -207,13 +207,27 @@ impl AcceptLossArgs {
     }
 }
 
-/// Fails if the chosen partitions may have losses that `survey` does not list.
-fn check_listed(survey: &DamageSurvey) -> Result<(), Failure> {
-    match survey.unlisted {
-        0 => Ok(()),
-        more => Err(refused(format!(
-            "a core lists only {DAMAGED_LISTED_MAX} damaged replicas at a time, which leaves out {more}: give these \
-             up, and run this again"
-        ))),
+/// Fails if the chosen partitions have damage besides `losses`, or may have some that `survey` does not list.
+fn check_complete(survey: &DamageSurvey, losses: &[DamageFinding]) -> Result<(), Failure> {
+    let names: BTreeSet<String> = losses.iter().map(DamageFinding::name).collect_tree();
+    let others = survey.replicas.iter().filter(|it| !names.contains(&it.name()));
+    let mut lines =
+        Vec::from_iter(others.map(|it| printable(&format!("left out: {}: {}", it.summary(), next_step(it)))));
+    if survey.unlisted > 0 {
+        lines.push(format!(
+            "a core lists only {DAMAGED_LISTED_MAX} damaged replicas at a time, which leaves out {}: give these \
+             up, and run this again",
+            survey.unlisted
+        ));
+    }
+    if lines.is_empty() { Ok(()) } else { Err(refused(lines.join("\n"))) }
+}
+
+fn next_step(finding: &DamageFinding) -> String {
+    match finding.leader {
+        Some(_) => advice(finding),
+        None => "it has no leader; start the nodes that `highwater cluster status` names, or, if their disks are lost, \
+                 run `highwater partition elect --unclean` for it"
+            .into(),
     }
 }

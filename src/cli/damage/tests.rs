@@ -113,6 +113,18 @@ fn a_loss_that_a_dead_node_may_prevent_needs_force() {
 }
 
 #[test]
+fn a_partition_without_a_leader_is_named_and_does_not_keep_the_others_damaged() {
+    let mut both = lost();
+    let mut offline = both.replicas[1].clone();
+    (offline.partition, offline.leader) = (1, None);
+    both.replicas.push(offline);
+    let (result, text, _) = run("partition accept-loss --all --yes", &[both, all_whole()]);
+    let why = result.unwrap_err().message;
+    assert!(why.starts_with("left out: --all:1") && why.contains("it has no leader"), "{why}");
+    assert!(text.starts_with("--all:0: gave up"), "{text}");
+}
+
+#[test]
 fn the_request_follows_the_leadership() {
     let mut passed = survey([whole(), damaged(Unrepairable), whole()]);
     passed.replicas[0].leader = Some(NodeId(2));
