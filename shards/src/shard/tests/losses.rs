@@ -153,7 +153,7 @@ fn an_older_checkpoint_does_not_cost_a_single_replica_the_segments_that_were_com
     world.verify(&[A]);
     world.pass(10 * SECOND);
     assert!(matches!(world.consume(), Err(PartitionError::Damaged { .. })));
-    // The log advises this.
+    // A rebuild shows that the files still have the records.
     world.stop(&[A]);
     world.files(A).remove(&FileName::Checkpoint);
     world.start_up(&[A]);

@@ -24,7 +24,7 @@ use super::task::{
 };
 use super::writes::{MoveLimits, prepare_move};
 use crate::ids::Offset;
-use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName};
+use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FolderName};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES};
 use crate::log::{FatalReason, Note, Slot};
@@ -331,12 +331,10 @@ fn keep_compacted_strays(core: &StorageCore, slot: Slot, todo: &mut VecDeque<Fil
     let before = todo.len();
     todo.retain(|it| !matches!(it, FileChange::Remove(FileName::Segment(name)) if name.compactions() > 0));
     if todo.len() < before {
-        let shard = core.config.journal.shard;
         tracing::error!(
-            partition = %log.partition,
-            "a segment is missing, and the folder has compacted segments that the checkpoint does not know, so the \
-             checkpoint may be an older copy; before you accept a loss, stop the node, copy its data directory, remove \
-             journal-{shard}/checkpoint, and start the node, which then rebuilds its logs from their segments"
+            folder = %FolderName(log.partition),
+            "a segment is missing, and compacted segments that the checkpoint does not know may hold its records; \
+             they stay in the folder, so copy the data directory before you accept a loss"
         );
     }
 }
