@@ -287,6 +287,11 @@ impl DamageFinding {
     pub fn accept_loss(&self, flags: &str) -> String {
         command("partition accept-loss", &self.name(), flags)
     }
+
+    /// Returns the command that gives the partition any replica as its leader.
+    pub fn elect_unclean(&self) -> String {
+        command("partition elect", &self.name(), " --unclean")
+    }
 }
 
 /// Names nodes, such as `node 2` or `nodes 2, 3`.

@@ -226,8 +226,10 @@ fn check_complete(survey: &DamageSurvey, losses: &[DamageFinding]) -> Result<(),
 fn next_step(finding: &DamageFinding) -> String {
     match finding.leader {
         Some(_) => advice(finding),
-        None => "it has no leader; start the nodes that `highwater cluster status` names, or, if their disks are lost, \
-                 run `highwater partition elect --unclean` for it"
-            .into(),
+        None => format!(
+            "it has no leader; start the nodes that `highwater cluster status` names, or, if their disks are lost, \
+             run `{}`",
+            finding.elect_unclean()
+        ),
     }
 }

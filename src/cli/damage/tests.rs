@@ -120,7 +120,7 @@ fn a_partition_without_a_leader_is_named_and_does_not_keep_the_others_damaged() 
     both.replicas.push(offline);
     let (result, text, _) = run("partition accept-loss --all --yes", &[both, all_whole()]);
     let why = result.unwrap_err().message;
-    assert!(why.starts_with("left out: --all:1") && why.contains("it has no leader"), "{why}");
+    assert!(why.starts_with("left out: --all:1") && why.contains("elect --unclean -- --all:1`"), "{why}");
     assert!(text.starts_with("--all:0: gave up"), "{text}");
 }
 
