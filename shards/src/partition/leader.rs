@@ -265,7 +265,11 @@ impl Partition {
     /// configured minimum, or while it is held (rule R77).
     pub(crate) fn advance_high_watermark(&mut self) {
         let PartitionRole::Leader(leader) = &self.role else { return };
-        if leader.in_sync.held_for().is_some() || !leader.in_sync.has_quorum(self.config.isr_min) {
+        let has_uncommitted = self.high_watermark < self.ends.of(self.config.durability);
+        if !has_uncommitted
+            || leader.in_sync.held_for().is_some()
+            || !leader.in_sync.has_quorum(self.config.isr_min)
+        {
             return;
         }
         if let Some(end) = self.replicated_end().filter(|&end| end >= leader.epoch_start) {

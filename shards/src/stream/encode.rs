@@ -77,6 +77,16 @@ impl Encoder {
         self.len += self.open.len() - before;
     }
 
+    /// Like [`Self::put`], for the short messages that every record causes. Each write to a `BytesMut` is a call, so
+    /// this collects the fields first.
+    fn put_short(&mut self, kind: u8, put: impl FnOnce(&mut &mut [u8])) {
+        let mut fields = [0; MESSAGE_BYTES];
+        let mut rest = &mut fields[..];
+        put(&mut rest);
+        let len = MESSAGE_BYTES - rest.len();
+        self.put(kind, |out| out.extend_from_slice(&fields[..len]));
+    }
+
     /// Adds `part` to the frame without copying it.
     pub(super) fn put_part(&mut self, part: Bytes) {
         self.len += part.len();
@@ -113,7 +123,7 @@ impl Encoder {
                 });
             }
             FromFollower::Unsubscribe { handle } => self.put(2, |out| out.put_u32(handle.0)),
-            FromFollower::Ack(Ack { handle, log_start, log_end, flushed_end }) => self.put(3, |out| {
+            FromFollower::Ack(Ack { handle, log_start, log_end, flushed_end }) => self.put_short(3, |out| {
                 out.put_u32(handle.0);
                 out.put_u64(log_start.0);
                 out.put_u64(log_end.0);
@@ -184,7 +194,7 @@ impl Encoder {
     ) {
         let len: usize = batches.iter().map(Bytes::len).sum();
         let len = u32::try_from(len).expect("a frame is closed before it has 4 GiB");
-        self.put(19, |out| {
+        self.put_short(19, |out| {
             out.put_u32(handle.0);
             out.put_u32(leader_epoch.0);
             put_ends(out, ends);
@@ -196,7 +206,7 @@ impl Encoder {
     }
 }
 
-fn put_ends(out: &mut BytesMut, ends: ReadEnds) {
+fn put_ends(out: &mut impl BufMut, ends: ReadEnds) {
     out.put_u64(ends.high_watermark.0);
     out.put_u64(ends.log_start.0);
 }
