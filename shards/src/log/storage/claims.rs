@@ -120,11 +120,16 @@ pub fn check_homes(
     if shards == 1 && homes.arrivals.is_empty() && homes.placed.values().all(|shard| shard.0 == 0) {
         return homes;
     }
+    // A dropped replica's note can outlive its folder, and the checkpoints that know of the drop.
+    let folders = files.folders();
+    for (partition, arrival) in &mut homes.arrivals {
+        arrival.state.take_if(|_| !homes.placed.contains_key(partition) && !folders.contains(partition));
+    }
     let mut claims =
         LogClaims { files, homes, starts: Vec::new(), all: BTreeMap::new(), left: BTreeSet::new() };
     (0..shards).for_each(|shard| claims.read_checkpoint(ShardId(shard)));
     let has_single = claims.homes.placed.keys().any(|&partition| replicas(partition) == 1);
-    let mut doubted = claims.doubted(if has_single { PROBE_BYTES / u64::from(shards) } else { 0 });
+    let mut doubted = claims.doubted(folders, if has_single { PROBE_BYTES / u64::from(shards) } else { 0 });
     // The note of an unfinished handoff may be an older copy, and no other node has what it would cut off.
     let unfinished = claims.homes.arrivals.iter().filter(|(_, arrival)| arrival.from.is_some());
     doubted.extend(unfinished.map(|(&partition, _)| partition).filter(|&of| replicas(of) == 1));
@@ -181,11 +186,11 @@ impl<F: NodeFiles> LogClaims<'_, F> {
     }
 
     /// Returns the partitions about which the files do not agree, judging by `probe_bytes` of each journal.
-    fn doubted(&mut self, probe_bytes: u64) -> BTreeSet<PartitionId> {
+    fn doubted(&mut self, folders: BTreeSet<PartitionId>, probe_bytes: u64) -> BTreeSet<PartitionId> {
         let claimed = self.all.keys().map(|&(partition, _)| partition);
         let mut doubted: BTreeSet<_> = claimed.filter(|&of| self.has_rival(of)).collect();
         let mut unclaimed = vec![BTreeSet::new(); self.starts.len()];
-        for partition in self.files.folders().into_iter().filter(|folder| folder.index.0 & ASIDE == 0) {
+        for partition in folders.into_iter().filter(|folder| folder.index.0 & ASIDE == 0) {
             match self.homes.of(partition).filter(|home| usize::from(home.0) < self.starts.len()) {
                 Some(home) if !self.left.contains(&partition) => {
                     let has_state =

@@ -338,6 +338,28 @@ impl NodeFiles for [Files; 2] {
 }
 
 #[test]
+fn the_note_of_a_dropped_replica_restores_its_log_only_while_the_folder_is_there() {
+    for has_folder in [true, false] {
+        let [mut home, mut other] =
+            [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
+        home.assign(0, Some(NODE), 0, PartitionConfig::default());
+        write(&mut home, 0);
+        let (note, _) = send_off(&mut home, &mut other);
+        if !has_folder {
+            pass_folders(&mut other.files, &mut Files::new());
+        }
+        let mut files = [home.files, other.files];
+        let homes = ShardPlacements::new(BTreeMap::new(), [(partition(0), note)].into());
+        let homes = check_homes(homes, 2, &mut files, |_| 0);
+        let [_, own] = files;
+        let mut rig = start(1, own, homes);
+        rig.assign(0, Some(NODE), 1, PartitionConfig::default());
+        write(&mut rig, u64::from(has_folder));
+        assert_eq!(rig.shard.snapshot().repair.replicas, []);
+    }
+}
+
+#[test]
 fn an_older_note_of_a_handoff_does_not_cut_a_single_replica_that_has_gone_back() {
     for has_state in [true, false] {
         let [mut home, mut other] =

@@ -86,14 +86,17 @@ impl ArrivalNotes {
             Some(shard) => self.last.insert(partition, shard),
             None => self.last.remove(&partition),
         };
-        let is_settled = self.is_settled(partition);
-        let Some(arrival) = self.all.get_mut(&partition) else { return };
-        // The files that it names are about to be removed.
-        arrival.state = None;
-        if is_settled {
-            self.all.remove(&partition);
+        // An unsettled note keeps its state, since a crash may undo the drop.
+        if self.is_settled(partition) {
+            self.unwritten.extend(self.all.remove(&partition).map(|_| partition));
         }
-        self.unwritten.insert(partition);
+    }
+
+    /// Notes that the node gets the replica anew. Its folder is then no longer the one that a note describes.
+    pub fn on_placed(&mut self, partition: PartitionId) {
+        if self.all.get_mut(&partition).is_some_and(|arrival| arrival.state.take().is_some()) {
+            self.unwritten.insert(partition);
+        }
     }
 
     /// Drops the note of a partition that another shard has recovered, because the database was an older copy.
@@ -127,5 +130,28 @@ impl ArrivalNotes {
         if !is_done {
             self.unwritten.extend(written);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use highwater_shards::ids::{PartitionIndex, TopicId};
+
+    use super::*;
+
+    #[test]
+    fn a_note_keeps_the_state_of_a_dropped_replica_until_that_returns() {
+        let (partition, shard) = (PartitionId { topic: TopicId(1), index: PartitionIndex(0) }, ShardId(1));
+        let mut note = HandoffNote::new(shard, Position::default());
+        (note.from, note.state) = (Some(ShardId(0)), Some(Bytes::from_static(b"log")));
+        let mut notes = ArrivalNotes::default();
+        notes.insert(partition, note.clone());
+        notes.on_displaced(partition, Some(shard));
+        assert_eq!(notes.begin_write(), [(partition, Some(note.clone()))]);
+        notes.end_write(true);
+        notes.on_placed(partition);
+        note.state = None;
+        assert_eq!(notes.begin_write(), [(partition, Some(note))]);
     }
 }

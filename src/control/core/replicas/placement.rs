@@ -189,7 +189,7 @@ impl ShardPlacement {
         &mut self,
         topic: &Topic,
         image: &mut Image,
-        arrivals: &ArrivalNotes,
+        arrivals: &mut ArrivalNotes,
         changes: &mut ReplicaChanges,
     ) {
         let last = |partition| arrivals.last_shard(partition);
@@ -197,11 +197,12 @@ impl ShardPlacement {
         {
             assert!(shard.0 < self.shards, "a replica is placed on a shard that exists");
             image.put_local_shard(partition, shard);
+            arrivals.on_placed(partition);
             changes.keep.push((partition, Some(shard)));
         }
     }
 
-    fn assign_all(&mut self, image: &mut Image, arrivals: &ArrivalNotes, changes: &mut ReplicaChanges) {
+    fn assign_all(&mut self, image: &mut Image, arrivals: &mut ArrivalNotes, changes: &mut ReplicaChanges) {
         self.load = ShardLoad::of(image, self.shards);
         let topics: Vec<Arc<Topic>> = image.topics().cloned().collect();
         for topic in &topics {
