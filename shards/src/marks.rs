@@ -74,7 +74,7 @@ marks! {
     SalvageRewinds,
     /// A log is found without a checkpoint, and may have begun earlier.
     LogStartUnknown,
-    /// Damage hides the place at which a segment must be truncated.
+    /// A truncation meets damage before the place at which it cuts a segment.
     TruncationInDamage,
     /// A segment's file is missing or too short.
     SegmentFileLacking,

@@ -75,6 +75,8 @@ pub(super) struct TruncationScan {
     pub hint: Option<Offset>,
     /// End offset of the last frame that was scanned, or `None` if there is none yet.
     pub reached: Option<Offset>,
+    /// Whether damaged bytes were skipped since that frame.
+    pub is_in_damage: bool,
     pub is_index_loaded: bool,
 }
 
@@ -178,6 +180,7 @@ impl TruncationScan {
             need: 0,
             hint: None,
             reached: None,
+            is_in_damage: false,
             is_index_loaded: false,
         }
     }

@@ -30,7 +30,7 @@ enum CutPoint {
     /// closes the segment to appends. It keeps its length, since damage may have stopped the scan before intact batches.
     /// Replaying the truncation to 50 then fixes the file.
     LeftToLaterNote,
-    /// Damage hides the place. The file keeps its length, and is written anew without the batches behind the new end.
+    /// The last batch that stays is damaged. The file keeps its length, and is written anew without the batches behind the new end.
     /// Until then, a hole keeps reads from running on into them.
     InDamage,
 }
@@ -66,7 +66,13 @@ impl Mover {
             segment.bytes,
         );
         let (end, hint, seek_from) = (seek.end, seek.hint, seek.position);
-        let (mut reached, mut is_misled) = (seek.reached, false);
+        let (mut reached, mut is_misled, mut has_skipped) = (seek.reached, false, false);
+        let mut is_in_damage = seek.is_in_damage;
+        // Otherwise a bad frame may be the fault of the index, or of an earlier incarnation.
+        let is_damage = core.is_repair_enabled
+            && hint.is_none()
+            && !core.is_recovering()
+            && !core.logs.has_pending_truncation(slot, end);
         let found = loop {
             match scanner.scan() {
                 ScanResult::Frame(frame)
@@ -75,30 +81,44 @@ impl Mover {
                     is_misled = true;
                     break ScanResult::Frame(frame);
                 }
-                ScanResult::Frame(frame) if frame.end() <= end => reached = Some(frame.end()),
+                ScanResult::Frame(frame) if frame.end() <= end => {
+                    (reached, is_in_damage) = (Some(frame.end()), false)
+                }
+                // The batches behind it may be the only copies.
+                ScanResult::Bad(_) if is_damage && reached != Some(end) => {
+                    (has_skipped, is_in_damage) = (true, true);
+                    scanner.skip_byte();
+                }
                 other => break other,
             }
         };
         let position = scanner.position();
         let ends_between = is_there && seek_from + window.len() as u64 == position;
+        let log_start = log.start;
+        if has_skipped {
+            marks::reach(RareBranch::TruncationInDamage);
+            damages.on_damaged(core, agenda, slot, &segment, segment.base..segment.base);
+        }
         // A log is cut within a batch of records only if that goes as a whole. Any other is from before a truncation (rule
         // R62), and stands where records belong.
         let is_foreign = |frame: &Frame| {
-            let goes = end <= log.start || core.logs.has_pending_removal(slot, frame.base..end);
+            let goes = end <= log_start || core.logs.has_pending_removal(slot, frame.base..end);
             frame.base < end && frame.header.records > 0 && !goes && core.is_repair_enabled
         };
         let point = match found {
             _ if is_misled => return seek_without_hint(core, slot),
-            ScanResult::Frame(frame) if !is_foreign(&frame) => {
+            ScanResult::Frame(frame) if !is_in_damage && !is_foreign(&frame) => {
                 CutPoint::Found(frame.position, frame.base.min(end))
             }
             ScanResult::Incomplete { need } if !is_cut_short => {
                 let LogTask::Seek(seek) = task_mut(core, slot) else { unreachable!("it was just seen") };
-                seek.reached = reached;
+                (seek.reached, seek.is_in_damage) = (reached, is_in_damage);
                 seek.position = position;
                 seek.need = need;
                 return continue_seek(core, slot);
             }
+            // The skipped bytes may hold batches from both sides of the cut.
+            _ if is_in_damage => CutPoint::InDamage,
             // An earlier incarnation has already truncated the file at
             // this position. What it wrote afterwards is incomplete.
             _ if reached == Some(end) => CutPoint::Found(position, end),

@@ -79,3 +79,19 @@ fn two_truncations_keep_the_batches_behind_damage_as_the_last_alone_does() {
     });
     assert_eq!(twice, once);
 }
+
+/// A hole there would tell the other replicas that this one lacks the record.
+#[test]
+fn a_truncation_behind_damage_makes_no_hole_of_the_last_intact_batch() {
+    let mut rig = Rig::started(1);
+    rig.storage.core.is_repair_enabled = true;
+    let batch = BatchBuilder::new().record(1_000, None, Some(&[7; 100])).build();
+    (0..60).for_each(|_| rig.append_batch(0, &batch, Urgency::Sync).unwrap());
+    rig.rest();
+    let (_, file) = rig.disk.files.iter_mut().find(|(name, _)| matches!(name, FileName::Segment(_))).unwrap();
+    file.content[batch.len()..2 * batch.len()].fill(0);
+    rig.truncate(0, Offset(5));
+    rig.rest();
+    let damage = rig.storage.damage(rig.storage.slot(partition(0)).unwrap()).expect("it is to be repaired");
+    assert_eq!(damage.hole_from(Offset(4)), None);
+}
