@@ -99,8 +99,12 @@ impl ArrivalNotes {
         }
     }
 
-    /// Drops the note of a partition that another shard has recovered, because the database was an older copy.
-    pub fn forget(&mut self, partition: PartitionId) {
+    /// Notes that `shard` has recovered a log that the database does not place there. A note of another shard is from an
+    /// older copy, and goes.
+    pub fn on_recovered(&mut self, partition: PartitionId, shard: ShardId) {
+        if self.all.get(&partition).is_some_and(|arrival| arrival.shard == shard) {
+            return;
+        }
         self.unstored.retain(|(of, _)| *of != partition);
         self.unwritten.extend(self.all.remove(&partition).map(|_| partition));
     }
@@ -140,18 +144,33 @@ mod tests {
 
     use super::*;
 
+    fn unsettled() -> (PartitionId, HandoffNote) {
+        let mut note = HandoffNote::new(ShardId(1), Position::default());
+        (note.from, note.state) = (Some(ShardId(0)), Some(Bytes::from_static(b"log")));
+        (PartitionId { topic: TopicId(1), index: PartitionIndex(0) }, note)
+    }
+
     #[test]
     fn a_note_keeps_the_state_of_a_dropped_replica_until_that_returns() {
-        let (partition, shard) = (PartitionId { topic: TopicId(1), index: PartitionIndex(0) }, ShardId(1));
-        let mut note = HandoffNote::new(shard, Position::default());
-        (note.from, note.state) = (Some(ShardId(0)), Some(Bytes::from_static(b"log")));
+        let (partition, mut note) = unsettled();
         let mut notes = ArrivalNotes::default();
         notes.insert(partition, note.clone());
-        notes.on_displaced(partition, Some(shard));
+        notes.on_displaced(partition, Some(note.shard));
         assert_eq!(notes.begin_write(), [(partition, Some(note.clone()))]);
         notes.end_write(true);
         notes.on_placed(partition);
         note.state = None;
         assert_eq!(notes.begin_write(), [(partition, Some(note))]);
+    }
+
+    #[test]
+    fn a_note_stays_if_a_crash_has_undone_the_drop_on_its_shard() {
+        for (recovered_on, stays) in [(ShardId(1), true), (ShardId(0), false)] {
+            let (partition, note) = unsettled();
+            let mut notes = ArrivalNotes::default();
+            notes.restore(partition, note, None, 2);
+            notes.on_recovered(partition, recovered_on);
+            assert_eq!(notes.begin_write().contains(&(partition, None)), !stays);
+        }
     }
 }

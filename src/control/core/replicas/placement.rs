@@ -79,7 +79,7 @@ impl ShardPlacement {
                 return Err(ControlFatal::HeldTwice { partition, first, second });
             } else if image.local_shard(partition) != Some(first) {
                 image.put_local_shard(partition, first);
-                arrivals.forget(partition);
+                arrivals.on_recovered(partition, first);
                 changes.keep.push((partition, Some(first)));
             }
         }

@@ -30,8 +30,8 @@ enum CutPoint {
     /// closes the segment to appends. It keeps its length, since damage may have stopped the scan before intact batches.
     /// Replaying the truncation to 50 then fixes the file.
     LeftToLaterNote,
-    /// The last batch that stays is damaged. The file keeps its length, and is written anew without the batches behind the new end.
-    /// Until then, a hole keeps reads from running on into them.
+    /// The last batch that stays is damaged. The file keeps its length, and is written anew without the batches behind the
+    /// new end. Until then, a hole keeps reads from running on into them.
     InDamage,
 }
 
