@@ -259,6 +259,7 @@ fn a_log_without_the_snapshot_it_relies_on_is_refused() {
         // The log writes in order, so the purge is on the disk with this entry.
         world.count(A).await;
         world.kill(A).await;
+        world.until_folder_is_free(A).await;
         let state = &world.nodes[&A];
         std::fs::remove_file(state.folder.join("snapshot")).unwrap();
         let refused = open_in(state.folder(), member(A).disk).err().expect("refused");

@@ -408,8 +408,9 @@ impl World {
             seen: Rc::default(),
             proposals: 0,
         };
-        let state = self.nodes.entry(node).or_insert(fresh);
-        assert!(state.raft.is_none(), "it runs already");
+        assert!(self.nodes.entry(node).or_insert(fresh).raft.is_none(), "it runs already");
+        self.until_folder_is_free(node).await;
+        let state = self.nodes.get_mut(&node).unwrap();
         state.incarnation += 1;
         let opened = open_in(state.folder(), member(node).disk).unwrap();
         let config = RaftConfig { node, incarnation: Incarnation(state.incarnation), ..self.config.clone() };
@@ -451,6 +452,15 @@ impl World {
         for &other in &others {
             self.heal(node, other);
         }
+    }
+
+    /// Waits until a killed node has let go of its folder. Virtual time does not wait for a worker that writes a snapshot.
+    pub async fn until_folder_is_free(&self, node: NodeId) {
+        let is_free = |world: &Self| {
+            std::thread::park_timeout(Duration::from_millis(1));
+            Arc::strong_count(&world.nodes[&node].full) == 1
+        };
+        self.until("the release of the folder", is_free).await;
     }
 
     /// Holds up the flushes of `node`'s log, or lets them go on.
