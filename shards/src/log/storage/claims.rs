@@ -291,8 +291,10 @@ impl<F: NodeFiles> LogClaims<'_, F> {
         let (shard, end) = match best {
             Some((shard, claim)) if self.has_rival(partition) => {
                 // The placement alone is outdated, as it is after the number of shards has changed. That of a dropped
-                // replica goes before its log does.
-                let may_have_moved = replicas > 0 && has_any(LogClaimKind::Departed);
+                // replica goes before its log does, and before the stored metadata says so. Only a single replica, which
+                // nobody could correct, takes a missing placement for an older database.
+                let is_dropped = replicas == 0 || (home.is_none() && replicas > 1);
+                let may_have_moved = !is_dropped && has_any(LogClaimKind::Departed);
                 if held().count() == 1 && !has_note && !claim.has_gap && !may_have_moved {
                     self.homes.placed.insert(partition, shard);
                     return;

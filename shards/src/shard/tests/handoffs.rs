@@ -427,8 +427,16 @@ fn a_crash_while_a_replica_that_has_moved_is_dropped_starts_no_dispute() {
     home.assign(0, Some(NODE), 0, PartitionConfig::default());
     write(&mut home, 0);
     hand_off(&mut home, &mut other);
-    let homes = check_homes(ShardPlacements::default(), 2, &mut [home.files, other.files], |_| 0);
-    assert_eq!((homes.of(partition(0)), homes.disputed.len()), (Some(ShardId(1)), 0));
+    let mut files = [home.files, other.files];
+    // The stored metadata may still count the replica.
+    for (replicas, disputes) in [(0, 0), (3, 0), (1, 1)] {
+        let homes = check_homes(ShardPlacements::default(), 2, &mut files, |_| replicas);
+        assert_eq!(
+            (homes.of(partition(0)), homes.disputed.len()),
+            (Some(ShardId(1)), disputes),
+            "{replicas}"
+        );
+    }
 }
 
 /// The database is older than the topic, and only the lost checkpoint said that the log has left its first shard.
