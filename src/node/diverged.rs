@@ -36,7 +36,12 @@ pub(super) fn set_logs_aside(
     store: &StoreConfig,
 ) -> Result<(), NodeError> {
     let (root, log) = (data_dir.path(), data_dir.path().join(raft::FOLDER));
-    let failed = |error| NodeError::Resources(format!("cannot set the partition logs aside: {error}"));
+    let refused = |why: String| {
+        NodeError::Resources(format!(
+            "cannot set the partition logs aside: {why}; correct that, and start again"
+        ))
+    };
+    let failed = |error: io::Error| refused(error.to_string());
     if !log.join(raft::LOG_FILE).exists() {
         // An earlier start has done all, and has begun to move the metadata away.
         return Ok(());
@@ -47,7 +52,7 @@ pub(super) fn set_logs_aside(
     let shards = data_dir.journals().map_err(failed)?;
     if shards > 0 && !log.join(FLUSHED).exists() {
         opened.placements.iter().for_each(|(partition, shard)| image.put_local_shard(*partition, *shard));
-        flush_journals(config, data_dir, (&image, &opened.arrivals), shards)?;
+        flush_journals(config, data_dir, (&image, &opened.arrivals), shards, refused)?;
         File::create(log.join(FLUSHED)).and_then(|_| sync(&log)).map_err(failed)?;
     }
     for folder in folders(data_dir).map_err(failed)? {

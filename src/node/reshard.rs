@@ -4,7 +4,7 @@
 //!
 //! 1. Start the old number of shards, without listeners.
 //! 2. Stop them cleanly, which moves all journaled records into the segment files.
-//! 3. Check that each shard's checkpoint records a clean stop.
+//! 3. Check that each shard has written the checkpoint of a clean stop.
 //! 4. Divide the partition logs listed in these checkpoints among the new shards.
 //! 5. Remove the notes of handoffs, which speak of the old shards.
 //! 6. Write a checkpoint for each new shard, in a separate folder:
@@ -24,7 +24,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use highwater_shards::handoff::HandoffNote;
@@ -113,10 +113,13 @@ pub(super) fn reshard(
         now = shards,
         "the number of shards has changed: redistributing the partition logs"
     );
-    let (logs, damaged) = flush_journals(config, data_dir, (image, &notes.arrivals), before)?;
+    let unchanged =
+        |why: String| NodeError::Reshard(format!("{why}; the data directory has {before} shards"));
+    let (logs, damaged) = flush_journals(config, data_dir, (image, &notes.arrivals), before, unchanged)?;
     let count = logs.len();
     notes.forget()?;
-    write(&root.join(STAGING_DIR), distribute(logs, image, shards), &damaged).map_err(failed)?;
+    write(&root.join(STAGING_DIR), distribute(logs, image, shards), &damaged)
+        .map_err(|error| unchanged(error.to_string()))?;
     fs::rename(root.join(STAGING_DIR), root.join(STAGED_DIR)).and_then(|()| sync(root)).map_err(failed)?;
     put_in_place(root, data_dir).map_err(failed)?;
     image.clear_local_shards();
@@ -125,20 +128,23 @@ pub(super) fn reshard(
 }
 
 /// Starts `shards` shards without listeners and stops them, which moves all journaled records into the segment files.
-/// Returns what [`collect`] finds afterwards.
+/// Returns what [`collect`] finds afterwards. The journals may be removed only if this succeeds.
 pub(super) fn flush_journals(
     config: &Config,
     data_dir: &DataDir,
     homes: (&Image, &[(PartitionId, HandoffNote)]),
     shards: u16,
+    failed: impl Fn(String) -> NodeError,
 ) -> Result<(Vec<LogState>, DamageByPartition), NodeError> {
+    let earlier = (0..shards).map(|shard| read_checkpoint(data_dir, ShardId(shard)));
+    let earlier = earlier.collect::<Result<Vec<_>, _>>().map_err(&failed)?;
     let plan =
         CorePlan { control: None, shards: vec![None; usize::from(shards)], pinned: false, because: "" };
     let space = disk_space(config, shards, data_dir);
     let mut setups = shard_setups(config, &plan, data_dir, &space, homes, &Default::default())?;
     setups.iter_mut().for_each(|setup| setup.listen.clear());
     stop_in_order(start_shards(&Executors::None, Executors::None.backend(None)?.0, setups)?)?;
-    collect(data_dir, shards)
+    collect(data_dir, &earlier).map_err(failed)
 }
 
 /// Stops each shard as soon as it has finished recovery, and waits until all shards have ended.
@@ -166,18 +172,35 @@ fn stop_in_order(mut shards: Shards<Fronts>) -> Result<(), NodeError> {
     Ok(())
 }
 
+fn checkpoint_path(data_dir: &DataDir, shard: ShardId) -> PathBuf {
+    data_dir.journal_of(shard).join("checkpoint")
+}
+
+/// A missing checkpoint is empty.
+fn read_checkpoint(data_dir: &DataDir, shard: ShardId) -> Result<Vec<u8>, String> {
+    let path = checkpoint_path(data_dir, shard);
+    match fs::read(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(format!("{}: {error}", path.display())),
+        read => Ok(read.unwrap_or_default()),
+    }
+}
+
 /// Returns the state of every partition log listed in the shards' checkpoints, sorted by partition, and what the logs
-/// lack.
-fn collect(data_dir: &DataDir, shards: u16) -> Result<(Vec<LogState>, DamageByPartition), NodeError> {
+/// lack. `earlier` has the checkpoints from which the shards have started.
+fn collect(data_dir: &DataDir, earlier: &[Vec<u8>]) -> Result<(Vec<LogState>, DamageByPartition), String> {
     let (mut logs, mut damaged) = (Vec::new(), DamageByPartition::new());
-    for shard in (0..shards).map(ShardId) {
-        let path = data_dir.journal_of(shard).join("checkpoint");
-        let unusable = |why: String| NodeError::Reshard(format!("{}: {why}", path.display()));
-        let bytes = fs::read(&path).map_err(|e| unusable(e.to_string()))?;
-        let (checkpoint, damage) =
-            Checkpoint::parse_with_damage(&bytes).map_err(|e| unusable(e.to_string()))?;
+    for (shard, earlier) in (0..).map(ShardId).zip(earlier) {
+        let bytes = read_checkpoint(data_dir, shard)?;
+        let unfinished = || format!("no space is left to empty {}", data_dir.journal_of(shard).display());
+        // On a full disk a shard stops without a checkpoint. The earlier one may be of a clean stop too, and yet lack all
+        // that the journal has taken since. A new one differs at least in the journal's incarnation.
+        if bytes == *earlier {
+            return Err(unfinished());
+        }
+        let (checkpoint, damage) = Checkpoint::parse_with_damage(&bytes)
+            .map_err(|error| format!("{}: {error}", checkpoint_path(data_dir, shard).display()))?;
         if !matches!(checkpoint.resume, ReplayStart::Clean { .. }) {
-            return Err(unusable("the shard stopped without moving everything to segments".into()));
+            return Err(unfinished());
         }
         // A departure speaks of the old shards, and would contradict the log itself on a new one.
         logs.extend(checkpoint.logs.into_iter().filter(|log| !log.is_departure()));

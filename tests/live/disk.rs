@@ -117,6 +117,34 @@ fn a_full_disk_refuses_produces_and_loses_nothing_acked() {
     disk.unmount();
 }
 
+/// The checkpoint of the first stop says "clean" until another replaces it, which a full disk prevents.
+#[test]
+fn another_shard_count_on_a_full_disk_loses_nothing_that_is_only_in_a_journal() {
+    let home = Home::new("full-reshard").small_journal().two_shards();
+    let Some(disk) = small_disk(&home, 200 << 20) else { return };
+    let mut home = home.data_in(&disk.folder);
+    assert!(home.start().stop().success());
+    let node = home.start();
+    let mut conn = Conn::open(node.client).unwrap();
+    conn.create_topic("t", 1, &[]);
+    for n in 0..5 {
+        assert_eq!(produce(&mut conn, n).unwrap(), (NONE, n));
+    }
+    node.kill();
+    disk.fill("ballast");
+    home.change("cores.shard_count", "1");
+    let (status, log) = home.start_refused();
+    assert_eq!(status.code(), Some(STORAGE), "{log}");
+    assert!(log.contains("no space is left") && log.contains("has 2 shards"), "{log}");
+
+    home.change("cores.shard_count", "2");
+    check_held(&home.start(), 5);
+    fs::remove_file(disk.folder.join("ballast")).unwrap();
+    home.change("cores.shard_count", "1");
+    check_held(&home.start(), 5);
+    disk.unmount();
+}
+
 /// Returns the total size of the files in the direct subfolders of `folder`.
 fn bytes_in(folder: &Path) -> u64 {
     let folders = fs::read_dir(folder).unwrap().flatten();
