@@ -125,6 +125,18 @@ fn nor_is_it_where_a_quorum_commits() {
 }
 
 #[test]
+fn below_this_level_a_move_is_refused_if_it_could_end_with_too_few_copies() {
+    let mut world = World::upgraded(4);
+    world.hold(&[1, 2, 3], &[("min.insync.replicas", "2")]);
+    world.propose_isr(&[1, 3]).unwrap();
+    let allows = |world: &World, target: &[u32]| world.0.check_copies_stay(HELD, Some(&ids(target))).is_ok();
+    assert!(!allows(&world, &[1, 2]) && !allows(&world, &[2, 4]));
+    assert!(allows(&world, &[1, 3]) && allows(&world, &[1, 2, 4]) && allows(&world, &[1]));
+    world.apply(Command::SetFeatureLevel(FeatureLevel::SUCCESSION));
+    assert!(allows(&world, &[1, 2]) && allows(&world, &[2, 4]));
+}
+
+#[test]
 fn a_dead_leader_is_replaced_at_once_and_its_replica_stays_until_the_successor_has_flushed() {
     let mut world = holding(&[1], &[]);
     world.apply(move_to(Some(&[4])));

@@ -117,7 +117,7 @@ impl ControlPlanes {
         let may_shrink = now.config.durability == Durability::Fsync
             && cx.config.damage.is_none()
             && cx.config.topic(id).is_some();
-        let commands = match cx.rng.below(10) {
+        let target = match cx.rng.below(10) {
             0..4 => {
                 // Without fsync, or on a bad disk, a topic with fewer replicas than
                 // its minimum ISR would promise less than it was created for.
@@ -126,15 +126,20 @@ impl ControlPlanes {
                 let count = if may_shrink { 1 + cx.rng.index(most) } else { same.min(most) };
                 let mut nodes: Vec<NodeId> = (0..cx.config.nodes).map(node_id).collect();
                 let chosen = (0..count).map(|_| nodes.swap_remove(cx.rng.index(nodes.len())));
-                vec![reassign(id, Some(chosen.collect()))]
+                Some(Vec::from_iter(chosen))
             }
-            4 => vec![reassign(id, None)],
+            4 => None,
             _ => {
                 let by = cx.rng.index(now.replicas.len());
-                prefer_another(id, &now.replicas, by)
+                let commands = prefer_another(id, &now.replicas, by);
+                return self.append(Entry { commands }, None, cx);
             }
         };
-        self.append(Entry { commands }, None, cx);
+        // The planner refuses these moves. On sound disks they stand for those of an older controller.
+        let is_refused = || self.oracle.newest().check_copies_stay(id, target.as_deref()).is_err();
+        if cx.config.damage.is_none() || !is_refused() {
+            self.append(Entry { commands: vec![reassign(id, target)] }, None, cx);
+        }
     }
 
     /// Changes the rule of commit of the cluster or of a topic, or the minimum ISR size of a topic.
