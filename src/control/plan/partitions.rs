@@ -42,7 +42,13 @@ pub(super) fn balance(plan: &mut RequestPlan, changes: &[BalanceChange], image: 
         return plan.give_up(&refusal);
     }
     for (slot, change) in changes.iter().enumerate() {
-        plan.push(Command::Balance(change.clone()), vec![slot], 1);
+        if let BalanceChange::Move(id, new) = change
+            && let Err(refusal) = image.check_copies_stay(*id, Some(&new.replicas))
+        {
+            plan.refuse(slot, refusal);
+        } else {
+            plan.push(Command::Balance(change.clone()), vec![slot], 1);
+        }
     }
 }
 
@@ -88,4 +94,80 @@ fn all_to_elect(kind: ElectionKind, image: &Image) -> Vec<PartitionRef> {
         }
     }
     all
+}
+
+#[cfg(test)]
+mod tests {
+    use highwater_metadata::balance::{BalanceMove, MoveReason};
+    use highwater_metadata::command::{
+        AlterIsr, CreateTopic, Edit, Entry, IsrOfTopic, NewIsr, QueueChange, RegisterNode,
+    };
+    use highwater_shards::ids::Revision;
+
+    use super::*;
+
+    const MOVED: PartitionId = PartitionId { topic: TopicId(1), index: PartitionIndex(0) };
+
+    fn apply(image: &mut Image, command: Command) {
+        image.apply(Revision(image.revision.0 + 1), &Entry { commands: vec![command] });
+    }
+
+    fn move_to(nodes: &[u32], reason: MoveReason) -> BalanceChange {
+        BalanceChange::Move(MOVED, BalanceMove::new(nodes.iter().copied().map(NodeId).collect(), reason))
+    }
+
+    /// Returns a queue's partition on its way from nodes 1 and 2 to nodes 1, 3 and 4.
+    fn moving() -> Image {
+        let mut image = Image::default();
+        for node in [1, 2, 3, 4].map(NodeId) {
+            let feature_level = FeatureLevel::HIGHEST;
+            apply(
+                &mut image,
+                Command::RegisterNode(RegisterNode { node, feature_level, ..Default::default() }),
+            );
+            let epoch = image.nodes[&node].epoch;
+            apply(&mut image, Command::UnfenceNode { node, epoch });
+        }
+        let topic = CreateTopic {
+            id: MOVED.topic,
+            name: "jobs".into(),
+            replicas: vec![vec![NodeId(1), NodeId(2)]],
+            config: vec![("min.insync.replicas".into(), "2".into())],
+            automatic: false,
+        };
+        apply(&mut image, Command::SetFeatureLevel(FeatureLevel::HIGHEST));
+        apply(&mut image, Command::CreateTopics(vec![topic]));
+        apply(
+            &mut image,
+            Command::Queue(QueueChange { group: "g".into(), edit: Edit::Open(Some(MOVED.topic)) }),
+        );
+        apply(&mut image, Command::Balance(move_to(&[1, 3, 4], MoveReason::DiskFull(NodeId(2)))));
+        image
+    }
+
+    fn can_go_back(image: &Image) -> bool {
+        let changes = [move_to(&[1, 2], MoveReason::Cancelled)];
+        let mut plan = RequestPlan::of(&Request::Balance(changes.to_vec()));
+        balance(&mut plan, &changes, image);
+        plan.next_step().is_some()
+    }
+
+    #[test]
+    fn the_balancer_cancels_no_move_while_the_partition_or_its_ledger_needs_a_new_replica() {
+        assert!(can_go_back(&moving()));
+        for topic in [MOVED.topic, moving().ledger_of(MOVED.topic).unwrap().id] {
+            let mut image = moving();
+            let state = image.partition(PartitionId { topic, ..MOVED }).unwrap();
+            let new = NewIsr {
+                index: MOVED.index,
+                leader_epoch: state.leader_epoch,
+                partition_epoch: state.partition_epoch,
+                isr: [1, 4].map(|node| (NodeId(node), image.nodes[&NodeId(node)].epoch)).into(),
+            };
+            let (node, epoch) = new.isr[0];
+            let topics = vec![IsrOfTopic { topic, partitions: vec![new] }];
+            apply(&mut image, Command::AlterIsr(AlterIsr { node, epoch, topics }));
+            assert!(!can_go_back(&image), "{topic}");
+        }
+    }
 }

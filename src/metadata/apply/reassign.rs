@@ -69,43 +69,42 @@ impl Image {
     /// Whether keeping only the replicas in `kept` takes a copy of the committed records away, and leaves fewer than
     /// `min.insync.replicas` (rule R43a).
     pub(super) fn drops_needed_copy(&self, id: PartitionId, kept: &[NodeId]) -> bool {
-        self.missing_copies(id, kept) > 0
-    }
-
-    /// Returns how many further copies would make [`Self::drops_needed_copy`] false.
-    fn missing_copies(&self, id: PartitionId, kept: &[NodeId]) -> usize {
-        let Ok((state, rules)) = self.known_partition(id) else { return 0 };
+        let Ok((state, rules)) = self.known_partition(id) else { return false };
         let assured = self.quorum(id).map_or(state.isr.len() + state.elr.len(), |quorum| quorum.assured);
-        let needed = assured.min(rules.isr_min).min(kept.len());
-        needed.saturating_sub(copies_left(assured, state, |node| kept.contains(node)))
+        let copies = copies_left(assured, state, |node| kept.contains(node));
+        copies < assured && copies < rules.isr_min.min(kept.len())
     }
 
-    /// Refuses a reassignment that drops a replica whose copy is needed, and cannot wait for another. `None` cancels.
+    /// Refuses a reassignment that would leave the partition or its ledger too few copies. `None` cancels.
     #[doc(hidden)]
     pub fn check_copies_stay(&self, id: PartitionId, target: Option<&[NodeId]>) -> Result<(), Refusal> {
-        let Some(state) = self.partition(id) else { return Ok(()) };
-        let stays = |node: &NodeId| {
-            !state.adding.contains(node)
-                || target.is_some_and(|target| target.contains(node))
-                || (self.has_successions() && state.leader == Some(*node))
-        };
-        // Without successions, the old replicas leave as soon as those that are added are in sync.
-        let ends_short = |target: &[NodeId]| {
-            let (had, is_holder) =
-                (original(state), |node| state.isr.contains(node) || state.elr.contains(node));
-            let awaited = target.iter().filter(|node| !had.contains(node) && !is_holder(node));
-            !self.has_successions() && awaited.count() < self.missing_copies(id, target)
-        };
-        if !self.drops_needed_copy(id, &Vec::from_iter(state.replicas.iter().copied().filter(stays)))
-            && !target.is_some_and(ends_short)
-        {
+        let ledger = self.ledger_of(id.topic).map(|ledger| PartitionId { topic: ledger.id, ..id });
+        let Some(id) = [id].into_iter().chain(ledger).find(|id| self.loses_copy(*id, target)) else {
             return Ok(());
-        }
+        };
         let words = format!(
             "that would drop a replica of partition {id}, and leave its acknowledged records on fewer than \
              `min.insync.replicas` nodes: wait until another replica is in the ISR, or move it to nodes that include those in sync"
         );
         Err(Refusal::new(Why::InvalidAssignment, words))
+    }
+
+    /// Whether a reassignment drops a needed copy without waiting for another.
+    fn loses_copy(&self, id: PartitionId, target: Option<&[NodeId]>) -> bool {
+        let Ok((state, rules)) = self.known_partition(id) else { return false };
+        let stays = |node: &NodeId| {
+            !state.adding.contains(node)
+                || target.is_some_and(|target| target.contains(node))
+                || (self.has_successions() && state.leader == Some(*node))
+        };
+        // Without successions, the old replicas leave as soon as the added ones are in sync.
+        let ends_short = |target: &[NodeId]| {
+            let (had, holders) = (original(state), [&state.isr[..], &state.elr[..]].concat());
+            let copies = target.iter().filter(|node| holders.contains(node) || !had.contains(node)).count();
+            copies < holders.len().min(rules.isr_min).min(target.len())
+        };
+        self.drops_needed_copy(id, &Vec::from_iter(state.replicas.iter().copied().filter(stays)))
+            || (!self.has_successions() && target.is_some_and(ends_short))
     }
 
     fn check_served<'a>(

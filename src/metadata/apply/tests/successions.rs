@@ -137,6 +137,17 @@ fn below_this_level_a_move_is_refused_if_it_could_end_with_too_few_copies() {
 }
 
 #[test]
+fn a_healthy_partition_that_commits_by_quorum_may_shrink_below_this_level() {
+    let mut world = World::upgraded(4);
+    world.apply(Command::SetFeatureLevel(FeatureLevel::QUORUM));
+    world.hold(&[1, 2, 3], &[("min.insync.replicas", "2"), ("highwater.commit", "quorum")]);
+    assert!(world.0.quorum(HELD).is_some() && !world.0.has_successions());
+    for target in [&[1, 2][..], &[1]] {
+        assert_eq!(world.0.check_copies_stay(HELD, Some(&ids(target))), Ok(()));
+    }
+}
+
+#[test]
 fn a_dead_leader_is_replaced_at_once_and_its_replica_stays_until_the_successor_has_flushed() {
     let mut world = holding(&[1], &[]);
     world.apply(move_to(Some(&[4])));

@@ -135,9 +135,11 @@ impl ControlPlanes {
                 return self.append(Entry { commands }, None, cx);
             }
         };
-        // The planner refuses these moves. On sound disks they stand for those of an older controller.
-        let is_refused = || self.oracle.newest().check_copies_stay(id, target.as_deref()).is_err();
-        if cx.config.damage.is_none() || !is_refused() {
+        // A request that the planner would refuse stands for one that an older or lagging node has let through. Below the
+        // level of successions that can leave one copy, which must then not be damaged (see the known gaps of elections).
+        let image = self.oracle.newest();
+        let needs_planner = cx.config.damage.is_some() && !image.has_successions();
+        if !needs_planner || image.check_copies_stay(id, target.as_deref()).is_ok() {
             self.append(Entry { commands: vec![reassign(id, target)] }, None, cx);
         }
     }
