@@ -6,7 +6,7 @@
 //! 2. Stop them cleanly, which moves all journaled records into the segment files.
 //! 3. Check that each shard has written the checkpoint of a clean stop.
 //! 4. Divide the partition logs listed in these checkpoints among the new shards.
-//! 5. Remove the notes of handoffs, which speak of the old shards.
+//! 5. Remove the stored placements and the notes of handoffs, which speak of the old shards.
 //! 6. Write a checkpoint for each new shard, in a separate folder:
 //!
 //! ```text
@@ -68,12 +68,12 @@ pub(super) struct StoredHandoffNotes<'a> {
 }
 
 impl StoredHandoffNotes<'_> {
-    fn forget(&mut self) -> Result<(), NodeError> {
-        if self.arrivals.is_empty() {
-            return Ok(());
-        }
-        let removals = self.arrivals.drain(..).map(|(partition, _)| (partition, None)).collect();
-        self.store.keep_with_arrivals(KeepId(0), Vec::new(), removals);
+    /// Removes the notes and the placements. So a stored placement never names a journal that was removed on purpose.
+    fn forget(&mut self, image: &mut Image) -> Result<(), NodeError> {
+        let placements = image.local_shards().map(|(partition, _)| (partition, None)).collect();
+        image.clear_local_shards();
+        let notes = self.arrivals.drain(..).map(|(partition, _)| (partition, None)).collect();
+        self.store.keep_with_arrivals(KeepId(0), placements, notes);
         match block_on(self.events.recv()) {
             Some(StoreEvent::Input(Input::Kept { .. })) => Ok(()),
             Some(StoreEvent::Failed(error)) => Err(error.into()),
@@ -103,7 +103,7 @@ pub(super) fn reshard(
     }
     let before = data_dir.journals().map_err(failed)?;
     // The folders of the last shards may be lost. Their logs are then recovered from their segments.
-    let had = image.local_shards().map(|(_, shard)| shard.0 + 1).max().filter(|&had| had <= shards);
+    let had = image.local_shards().map(|(_, shard)| shard.0 + 1).max();
     let before = before.max(had.unwrap_or(0));
     if before == 0 || before == shards {
         return Ok(());
@@ -113,16 +113,14 @@ pub(super) fn reshard(
         now = shards,
         "the number of shards has changed: redistributing the partition logs"
     );
-    let unchanged =
-        |why: String| NodeError::Reshard(format!("{why}; the data directory has {before} shards"));
+    let unchanged = |why: String| NodeError::Reshard(format!("{why}; the number of shards was {before}"));
     let (logs, damaged) = flush_journals(config, data_dir, (image, &notes.arrivals), before, unchanged)?;
     let count = logs.len();
-    notes.forget()?;
-    write(&root.join(STAGING_DIR), distribute(logs, image, shards), &damaged)
-        .map_err(|error| unchanged(error.to_string()))?;
+    let logs_by_shard = distribute(logs, image, shards);
+    notes.forget(image)?;
+    write(&root.join(STAGING_DIR), logs_by_shard, &damaged).map_err(|error| unchanged(error.to_string()))?;
     fs::rename(root.join(STAGING_DIR), root.join(STAGED_DIR)).and_then(|()| sync(root)).map_err(failed)?;
     put_in_place(root, data_dir).map_err(failed)?;
-    image.clear_local_shards();
     highwater_base::info!(logs = count, shards, "redistributed the partition logs over the shards");
     Ok(())
 }
@@ -191,7 +189,7 @@ fn collect(data_dir: &DataDir, earlier: &[Vec<u8>]) -> Result<(Vec<LogState>, Da
     let (mut logs, mut damaged) = (Vec::new(), DamageByPartition::new());
     for (shard, earlier) in (0..).map(ShardId).zip(earlier) {
         let bytes = read_checkpoint(data_dir, shard)?;
-        let unfinished = || format!("no space is left to empty {}", data_dir.journal_of(shard).display());
+        let unfinished = || format!("the disk is too full to empty {}", data_dir.journal_of(shard).display());
         // On a full disk a shard stops without a checkpoint. The earlier one may be of a clean stop too, and yet lack all
         // that the journal has taken since. A new one differs at least in the journal's incarnation.
         if bytes == *earlier {

@@ -78,6 +78,43 @@ fn a_partition_moves_under_a_producer_and_a_waiting_fetch_and_stays_after_a_kill
     assert!(ok, "{said}");
 }
 
+/// Returns a killed node with two shards, each of which has one record in its journal. It is to start with one shard.
+fn before_a_start_with_fewer_shards(name: &str) -> Home {
+    let mut home = Home::new(name).two_shards();
+    let node = home.start();
+    let mut conn = Conn::open(home.client).unwrap();
+    conn.create_topic("t", 2, &[]);
+    for partition in 0..2 {
+        let record = batch(1, Producer::NOBODY, &[(None, Some(b"kept"))]);
+        assert_eq!(conn.produce("t", partition, &record).unwrap(), (NONE, 0));
+    }
+    node.kill();
+    home.change("cores.shard_count", "1");
+    home
+}
+
+#[test]
+fn a_start_with_fewer_shards_notices_that_the_last_journal_is_lost() {
+    let home = before_a_start_with_fewer_shards("lost-last");
+    fs::remove_dir_all(home.data.join("journal-1")).unwrap();
+    let _node = home.start();
+    let (ok, said) = run(&home, "log verify");
+    assert!(!ok && said.contains("accept-loss"), "{said}");
+}
+
+#[test]
+fn a_start_that_fails_after_it_has_removed_a_journal_leaves_no_sign_of_a_loss() {
+    let home = before_a_start_with_fewer_shards("removed-last");
+    let taken = std::net::TcpListener::bind(home.admin).unwrap();
+    assert!(home.start_refused().1.contains("redistributed the partition logs"));
+    drop(taken);
+    let node = home.start();
+    let (ok, said) = run(&home, "log verify");
+    assert!(ok && !node.log_text().contains("disagree"), "{said}\n{}", node.log_text());
+    let mut conn = Conn::open(home.client).unwrap();
+    assert_eq!([0, 1].map(|partition| conn.read_all("t", partition, 0).len()), [1, 1]);
+}
+
 /// Copies each group of files of a running node, once it has written checkpoints.
 fn copies_of(home: &Home, groups: &[&[&str]]) -> Vec<Vec<(PathBuf, Vec<u8>)>> {
     let (ok, said) = run(home, "log verify");

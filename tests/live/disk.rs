@@ -135,7 +135,7 @@ fn another_shard_count_on_a_full_disk_loses_nothing_that_is_only_in_a_journal() 
     home.change("cores.shard_count", "1");
     let (status, log) = home.start_refused();
     assert_eq!(status.code(), Some(STORAGE), "{log}");
-    assert!(log.contains("no space is left") && log.contains("has 2 shards"), "{log}");
+    assert!(log.contains("too full") && log.contains("shards was 2"), "{log}");
 
     home.change("cores.shard_count", "2");
     check_held(&home.start(), 5);
