@@ -159,7 +159,7 @@ fn set_aside(path: &Path, why: &str) -> io::Result<PathBuf> {
     let folder = path.join(format!("damaged-{}", wall_ms()));
     // After a crash in between, the marker makes the next start move the rest.
     if !path.join(OLDER_COPY).exists() {
-        fs::write(path.join(OLDER_COPY), why)?;
+        DataDir::try_refuse(path, why)?;
     }
     fs::create_dir(&folder)?;
     for name in [raft::FOLDER, AHEAD, FILE_NAME, OLDER_COPY] {
@@ -208,7 +208,22 @@ impl MetadataRemedy {
                 let error = NodeError::OlderCopy(format!("the node's metadata is an older copy: {evidence}"));
                 marked(self.without_rejoining(&error))
             }
-            NodeError::Raft(RaftError::OlderCopy { .. } | RaftError::Diverged { .. }) => marked(error),
+            NodeError::Raft(RaftError::OlderCopy { .. }) => marked(error),
+            // Only the marker makes a replaced node keep the records that the leader does not know.
+            NodeError::Raft(RaftError::Diverged { .. }) => {
+                match DataDir::try_refuse(&self.path, &error.to_string()) {
+                    Ok(()) => error,
+                    Err(cause) => {
+                        let message = format!(
+                            "{}, which cannot be noted in {}: {cause}. Do not replace this node yet, or it deletes \
+                         records: correct that, and start it again",
+                            raft::DIVERGED,
+                            self.path.display()
+                        );
+                        damaged(message, status)
+                    }
+                }
+            }
             NodeError::Forming(
                 Fatal::UnderOldIdentity { .. } | Fatal::Refused { why: JoinRefusal::DiskReplaced { .. }, .. },
             ) if cluster_to_rejoin => damaged(self.refused(), status),

@@ -135,6 +135,15 @@ fn older_metadata_does_not_outvote_a_voter_that_is_late() {
 fn a_voter_that_returns_after_the_wait_keeps_its_records_aside_and_copies_anew() {
     let mut trial = Trial::start("two-histories", true, SHORT_WAIT_MS);
     trial.write("t", "new");
+    // Without the marker, a replaced node would delete `u`. This folder keeps it from being written, as a full disk can.
+    let draft = trial.fleet.homes[1].data.join("older-copy.new");
+    fs::create_dir(&draft).unwrap();
+    trial.spawn(2);
+    trial.node(2).wait_exit();
+    let said = trial.node(2).log_text();
+    assert!(said.lines().last().unwrap().contains("Do not replace this node yet"), "{said}");
+    fs::remove_dir(draft).unwrap();
+
     trial.spawn(2);
     assert_eq!(trial.node(2).wait_exit().code(), Some(1), "a supervisor does not start it again");
     let said = trial.node(2).log_text();

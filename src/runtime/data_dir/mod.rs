@@ -17,6 +17,8 @@ use highwater_shards::log::disk::FolderName;
 use highwater_shards::reactor::file_system;
 use rustix::fs::{FlockOperation, flock};
 
+use crate::reserve;
+
 /// Name of a marker file. If the file exists, the directory's metadata must not be used. The file contains the reason.
 pub const OLDER_COPY: &str = "older-copy";
 /// Name of the file that `highwater restore node` leaves in the directory.
@@ -183,19 +185,25 @@ impl DataDir {
     /// Marks the data directory `path` as unusable, so that no node starts from its metadata again. The marker file
     /// contains the reason `why`.
     pub fn refuse(path: &Path, why: &str) {
-        let why = format!("{why} (noted in {})", path.join(OLDER_COPY).display());
-        let write = || {
-            let mut file = File::create(path.join(OLDER_COPY))?;
-            file.write_all(why.as_bytes())?;
-            file.sync_all()?;
-            File::open(path)?.sync_all()
-        };
-        if let Err(error) = write() {
+        if let Err(error) = Self::try_refuse(path, why) {
             highwater_base::error!(
                 "{}: do not start a node from here again; marking the data directory failed: {error}",
                 path.display()
             );
         }
+    }
+
+    /// Like [`Self::refuse`]. The marker is whole or missing, since its words decide what the next start does.
+    #[doc(hidden)]
+    pub fn try_refuse(path: &Path, why: &str) -> io::Result<()> {
+        let marker = path.join(OLDER_COPY);
+        let write = || replace_file(&marker, &format!("{why} (noted in {})", marker.display()));
+        write().or_else(|error| {
+            if reserve::is_refusal(&error) && std::fs::remove_file(path.join(reserve::NAMES[0])).is_ok() {
+                return write();
+            }
+            Err(error)
+        })
     }
 
     /// Returns the name of the folder with a shard's journal.
@@ -281,7 +289,15 @@ pub struct StartRefusal {
 impl StartRefusal {
     /// All releases store only the reason, so these words are part of the file's format.
     fn read(data_dir: &Path) -> Option<Self> {
-        let why = std::fs::read_to_string(data_dir.join(OLDER_COPY)).ok()?;
+        let marker = data_dir.join(OLDER_COPY);
+        let mut why = std::fs::read_to_string(&marker).ok()?;
+        if why.is_empty() {
+            why = format!(
+                "{} says that this node's metadata must not be used, but a full disk or a crash has left out why. Do not \
+                 remove it. Move the data directory away, keep it, and replace the node or restore it",
+                marker.display()
+            );
+        }
         let is_fixed_by_replacing = why.contains("`highwater cluster replace ");
         Some(Self { is_diverged: why.starts_with(crate::raft::DIVERGED), is_fixed_by_replacing, why })
     }

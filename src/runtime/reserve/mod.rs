@@ -133,7 +133,7 @@ fn look(files: &ReserveFiles, space: &DiskSpace, is_metadata_refused: bool) -> i
     files.on_look(room.free_bytes, is_metadata_refused)
 }
 
-fn is_refusal(error: &io::Error) -> bool {
+pub(crate) fn is_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
