@@ -19,7 +19,7 @@ use highwater_shards::reactor::outside::Gate;
 use tokio::sync::{mpsc, watch};
 
 use super::metadata_files::{self, MetadataFiles, MetadataRemedy};
-use super::reshard::{StoredHandoffNotes, reshard};
+use super::reshard::{StoredHomes, reshard};
 use super::shard_count::{self, ProcessLimits};
 use super::shards::{disk_space, entropy, shard_setups};
 use crate::config::{
@@ -275,10 +275,9 @@ fn boot_on_this_thread(
     }
     let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
     let logins = LoginSetup::read(config, commands.downgrade()).map_err(NodeError::Logins)?;
-    let mut notes =
-        StoredHandoffNotes { arrivals: opened.arrivals, store: &mut opened.store, events: &mut events };
-    reshard(config, &data_dir, (&mut image, &mut notes), shard_count)?;
-    let arrivals = notes.arrivals;
+    let mut homes = StoredHomes { arrivals: opened.arrivals, store: &mut opened.store, events: &mut events };
+    reshard(config, &data_dir, (&mut image, &mut homes), shard_count)?;
+    let arrivals = homes.arrivals;
     let admin = config.admin.addr.map(listen_admin).transpose()?;
     let peers = match config.cluster.mode {
         Mode::Standalone => None,

@@ -6,7 +6,7 @@
 //! 2. Stop them cleanly, which moves all journaled records into the segment files.
 //! 3. Check that each shard has written the checkpoint of a clean stop.
 //! 4. Divide the partition logs listed in these checkpoints among the new shards.
-//! 5. Remove the stored placements and the notes of handoffs, which speak of the old shards.
+//! 5. Remove the notes of handoffs, which speak of the old shards.
 //! 6. Write a checkpoint for each new shard, in a separate folder:
 //!
 //! ```text
@@ -16,8 +16,8 @@
 //! ```
 //!
 //! Renaming `resharding` to `resharded` commits the change. Until then, the old journals are valid. After the commit,
-//! the new journal folders only have to be moved into place. If that is interrupted, the next start moves the rest.
-//! Partition folders stay where they are.
+//! the new journal folders only have to be moved into place, and the placements stored. If that is interrupted, the
+//! next start does the rest. Partition folders stay where they are.
 
 #![expect(clippy::disallowed_methods, reason = "driver: waits for shards, moves folders")]
 
@@ -60,20 +60,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// records to segments.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The notes of handoffs, and the store that has them.
-pub(super) struct StoredHandoffNotes<'a> {
+/// The notes of handoffs, and the store that has them and the placements.
+pub(super) struct StoredHomes<'a> {
     pub arrivals: Vec<(PartitionId, HandoffNote)>,
     pub store: &'a mut Store,
     pub events: &'a mut UnboundedReceiver<StoreEvent>,
 }
 
-impl StoredHandoffNotes<'_> {
-    /// Removes the notes and the placements. So a stored placement never names a journal that was removed on purpose.
-    fn forget(&mut self, image: &mut Image) -> Result<(), NodeError> {
-        let placements = image.local_shards().map(|(partition, _)| (partition, None)).collect();
-        image.clear_local_shards();
-        let notes = self.arrivals.drain(..).map(|(partition, _)| (partition, None)).collect();
-        self.store.keep_with_arrivals(KeepId(0), placements, notes);
+impl StoredHomes<'_> {
+    /// Stores changes of the placements, and removes all notes.
+    fn keep(&mut self, placements: Vec<(PartitionId, Option<ShardId>)>) -> Result<(), NodeError> {
+        if placements.is_empty() && self.arrivals.is_empty() {
+            return Ok(());
+        }
+        let removals = self.arrivals.drain(..).map(|(partition, _)| (partition, None)).collect();
+        self.store.keep_with_arrivals(KeepId(0), placements, removals);
         match block_on(self.events.recv()) {
             Some(StoreEvent::Input(Input::Kept { .. })) => Ok(()),
             Some(StoreEvent::Failed(error)) => Err(error.into()),
@@ -83,8 +84,8 @@ impl StoredHandoffNotes<'_> {
 }
 
 /// Converts the data directory to the shard count `shards`, if it was written with a different count. `image` is the
-/// cluster metadata, which maps each log to its shard. A conversion clears that mapping, so that partitions without
-/// records are spread anew too. The control core restores the rest from what the shards recover.
+/// cluster metadata, which maps each log to its shard. After a conversion it has only the partitions with logs,
+/// so that the others are spread anew too.
 ///
 /// # Errors
 /// When the old shards cannot be recovered, or the new checkpoints cannot be written. The
@@ -92,14 +93,14 @@ impl StoredHandoffNotes<'_> {
 pub(super) fn reshard(
     config: &Config,
     data_dir: &DataDir,
-    (image, notes): (&mut Image, &mut StoredHandoffNotes<'_>),
+    (image, homes): (&mut Image, &mut StoredHomes<'_>),
     shards: u16,
 ) -> Result<(), NodeError> {
     let root = data_dir.path();
     let failed = |error: io::Error| NodeError::Reshard(error.to_string());
     remove(&root.join(STAGING_DIR)).map_err(failed)?;
     if root.join(STAGED_DIR).exists() {
-        put_in_place(root, data_dir).map_err(failed)?;
+        finish(data_dir, image, homes)?;
     }
     let before = data_dir.journals().map_err(failed)?;
     // The folders of the last shards may be lost. Their logs are then recovered from their segments.
@@ -114,15 +115,34 @@ pub(super) fn reshard(
         "the number of shards has changed: redistributing the partition logs"
     );
     let unchanged = |why: String| NodeError::Reshard(format!("{why}; the number of shards was {before}"));
-    let (logs, damaged) = flush_journals(config, data_dir, (image, &notes.arrivals), before, unchanged)?;
+    let (logs, damaged) = flush_journals(config, data_dir, (image, &homes.arrivals), before, unchanged)?;
     let count = logs.len();
-    let logs_by_shard = distribute(logs, image, shards);
-    notes.forget(image)?;
-    write(&root.join(STAGING_DIR), logs_by_shard, &damaged).map_err(|error| unchanged(error.to_string()))?;
+    homes.keep(Vec::new())?;
+    write(&root.join(STAGING_DIR), distribute(logs, image, shards), &damaged)
+        .map_err(|error| unchanged(error.to_string()))?;
     fs::rename(root.join(STAGING_DIR), root.join(STAGED_DIR)).and_then(|()| sync(root)).map_err(failed)?;
-    put_in_place(root, data_dir).map_err(failed)?;
+    finish(data_dir, image, homes)?;
     highwater_base::info!(logs = count, shards, "redistributed the partition logs over the shards");
     Ok(())
+}
+
+/// Completes a committed conversion. Only the placements show that a journal is lost, so they must never name one that
+/// was removed on purpose, and never be missing.
+fn finish(data_dir: &DataDir, image: &mut Image, homes: &mut StoredHomes<'_>) -> Result<(), NodeError> {
+    let (root, failed) = (data_dir.path(), |error: io::Error| NodeError::Reshard(error.to_string()));
+    put_in_place(root, data_dir).map_err(failed)?;
+    let mut placements = BTreeMap::from_iter(image.local_shards().map(|(partition, _)| (partition, None)));
+    image.clear_local_shards();
+    for shard in (0..data_dir.journals().map_err(failed)?).map(ShardId) {
+        let bytes = read_checkpoint(data_dir, shard).map_err(NodeError::Reshard)?;
+        // The shard reports a checkpoint that was damaged meanwhile.
+        for log in Checkpoint::parse(&bytes).map(|checkpoint| checkpoint.logs).unwrap_or_default() {
+            placements.insert(log.partition, Some(shard));
+            image.put_local_shard(log.partition, shard);
+        }
+    }
+    homes.keep(Vec::from_iter(placements))?;
+    remove(&root.join(STAGED_DIR)).and_then(|()| sync(root)).map_err(failed)
 }
 
 /// Starts `shards` shards without listeners and stops them, which moves all journaled records into the segment files.
@@ -265,8 +285,7 @@ fn put_in_place(root: &Path, data_dir: &DataDir) -> io::Result<()> {
         sync(root)?;
         fs::remove_file(&count)?;
     }
-    remove(&made)?;
-    sync(root)
+    Ok(())
 }
 
 fn remove(folder: &Path) -> io::Result<()> {
@@ -358,7 +377,7 @@ mod tests {
             };
             (0..steps).for_each(|n| step(n).unwrap());
             put_in_place(&root, &data_dir).unwrap();
-            assert!(!made.exists());
+            assert_eq!(fs::read_dir(&made).unwrap().count(), 0);
             assert_eq!(data_dir.journals().unwrap(), 2);
             assert_eq!((partitions_of(&data_dir, 0).len(), partitions_of(&data_dir, 1).len()), (3, 2));
             fs::remove_dir_all(root).unwrap();

@@ -102,12 +102,29 @@ fn a_start_with_fewer_shards_notices_that_the_last_journal_is_lost() {
     assert!(!ok && said.contains("accept-loss"), "{said}");
 }
 
+fn redistribute_and_fail(home: &Home) {
+    let _taken = std::net::TcpListener::bind(home.admin).unwrap();
+    assert!(home.start_refused().1.contains("redistributed the partition logs"));
+}
+
+#[test]
+fn a_journal_that_is_lost_right_after_a_change_of_the_shards_is_noticed() {
+    let mut home = before_a_start_with_fewer_shards("lost-new");
+    home.change("cores.shard_count", "3");
+    redistribute_and_fail(&home);
+    for shard in 1..3 {
+        fs::remove_dir_all(home.data.join(format!("journal-{shard}"))).unwrap();
+    }
+    home.change("cores.shard_count", "1");
+    let _node = home.start();
+    let (ok, said) = run(&home, "log verify");
+    assert!(!ok && said.contains("accept-loss"), "{said}");
+}
+
 #[test]
 fn a_start_that_fails_after_it_has_removed_a_journal_leaves_no_sign_of_a_loss() {
     let home = before_a_start_with_fewer_shards("removed-last");
-    let taken = std::net::TcpListener::bind(home.admin).unwrap();
-    assert!(home.start_refused().1.contains("redistributed the partition logs"));
-    drop(taken);
+    redistribute_and_fail(&home);
     let node = home.start();
     let (ok, said) = run(&home, "log verify");
     assert!(ok && !node.log_text().contains("disagree"), "{said}\n{}", node.log_text());
