@@ -27,6 +27,8 @@ use crate::net::node_id;
 use crate::world::{Intervention, SimFault};
 
 const PARTITIONS: u32 = 2;
+/// Each stream's topic has this setting.
+const LIMIT: &str = "max.message.bytes";
 /// A topic without records, which some consumers read too.
 pub const IDLE: &str = "unwritten";
 const CODECS: [Compression; 4] =
@@ -84,6 +86,8 @@ struct SentRecord {
     by: Option<ProducerSettings>,
     partition: u32,
     flaw: Option<Reason>,
+    /// Whether it was given to a remote that had not learnt the topic's limit, and so may fill a batch beyond it.
+    is_limit_unknown: bool,
     fate: Fate,
 }
 
@@ -135,7 +139,7 @@ impl Stream {
 
     pub async fn create(&self) {
         let (env, topic, bytes_max) = (&self.env, self.kind.topic(), self.bytes_max.to_string());
-        let limit = ("max.message.bytes", bytes_max.as_str());
+        let limit = (LIMIT, bytes_max.as_str());
         if self.kind == StreamKind::Strict {
             let codec = ("compression.type", env.pick(&["producer", "producer", "uncompressed", "lz4"]));
             return env.create(topic, PARTITIONS.into(), &[&[limit, codec], &STRICT[..]].concat()).await;
@@ -195,7 +199,7 @@ impl Stream {
 
     fn register(&self, by: Option<ProducerSettings>, topic: TopicId, partition: u32) -> Label {
         let mut sent = self.sent.borrow_mut();
-        sent.push(SentRecord { by, partition, flaw: None, fate: Fate::Unknown });
+        sent.push(SentRecord { by, partition, flaw: None, is_limit_unknown: false, fate: Fate::Unknown });
         [sent.len() as u64 - 1, number_of(topic)]
     }
 
@@ -209,7 +213,7 @@ impl Stream {
         // Only a batch that is under way at that moment is split, so the limit falls often.
         for limit in [LOWEST_LIMIT, self.bytes_max].iter().cycle().take_while(|_| env.has_faults.get()) {
             env.sleep(env.pace(60)).await;
-            let changes = vec![set("max.message.bytes", &limit.to_string())];
+            let changes = vec![set(LIMIT, &limit.to_string())];
             env.commit(vec![Command::SetTopicConfig(vec![SetTopicConfig { topic, changes }])]).await;
         }
     }
@@ -289,7 +293,7 @@ impl Stream {
         while program.is_loading() && !env.chance(40) {
             // A long burst lets batches grow.
             for _ in 0..if env.chance(10) { 60 } else { env.pick(&[1, 1, 3, 10]) } {
-                let (id, partition, draft) = self.draw(settings);
+                let (id, partition, draft) = self.draw(&program, settings);
                 let (record, mut called) = (draft.record().partition(partition), env.now());
                 let outcome = match env.below(8) {
                     0 => match program.wait("room", producer.enqueue(record)).await {
@@ -331,11 +335,15 @@ impl Stream {
         join_all(waits).await;
     }
 
-    fn draw(&self, settings: ProducerSettings) -> (usize, u32, Draft) {
+    fn draw(&self, program: &Program, settings: ProducerSettings) -> (usize, u32, Draft) {
         let partition = self.env.pick(&[0, 0, 1]);
         let label = self.register(Some(settings), settings.topic, partition);
         let draft = Draft::draw(&self.env, label, self.bytes_max, self.kind == StreamKind::Strict);
-        self.sent.borrow_mut()[label[0] as usize].flaw = draft.flaw;
+        let (image, mut sent) = (program.handles.image(), self.sent.borrow_mut());
+        let record = &mut sent[label[0] as usize];
+        record.flaw = draft.flaw;
+        record.is_limit_unknown =
+            image.topic_by_id(settings.topic).is_some_and(|topic| !topic.config.contains_key(LIMIT));
         (label[0] as usize, partition, draft)
     }
 
@@ -386,6 +394,7 @@ impl Stream {
         }
         let settings = record.by.expect("a producer has sent it");
         let has_doubt = error.to_string().contains("cannot be repeated");
+        let may_be_refused = self.kind == StreamKind::Strict || record.is_limit_unknown;
         match error.kind() {
             _ if matches!(error.reason(), Some(Reason::RecordTooLarge | Reason::RecordRefused)) => {
                 env.counts().handle_records_refused += u64::from(record.flaw == Some(Reason::RecordRefused));
@@ -394,7 +403,7 @@ impl Stream {
                 });
             }
             // A refused batch cannot be split or numbered anew if an earlier attempt may be in the log.
-            ErrorKind::NotAvailable if self.kind == StreamKind::Strict && has_doubt => {}
+            ErrorKind::NotAvailable if may_be_refused && has_doubt => {}
             ErrorKind::Unknown if env.image().topic_by_id(settings.topic).is_none() => {}
             _ if settings.timeout == USUAL_TIMEOUT && settings.is_idempotent => {
                 program.expect("a record", &error, &[ErrorKind::StorageFull])
