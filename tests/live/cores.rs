@@ -102,6 +102,29 @@ fn a_start_with_fewer_shards_notices_that_the_last_journal_is_lost() {
     assert!(!ok && said.contains("accept-loss"), "{said}");
 }
 
+#[test]
+fn a_new_journal_that_loses_all_its_files_is_noticed() {
+    let mut home = Home::new("lost-files").set("cores.shard_count", "1");
+    // The first journal is that of a new node, and the second is made by a change of the shards.
+    for topic in ["first", "second"] {
+        let node = home.start();
+        let mut conn = Conn::open(home.client).unwrap();
+        conn.create_topic(topic, 1, &[]);
+        let record = batch(1, Producer::NOBODY, &[(None, Some(b"lost"))]);
+        assert_eq!(conn.produce(topic, 0, &record).unwrap(), (NONE, 0));
+        node.kill();
+        let journals = (0..2).flat_map(|shard| fs::read_dir(home.data.join(format!("journal-{shard}"))));
+        let files = journals.flatten().map(|entry| entry.unwrap().path());
+        files.filter(|file| !file.ends_with("checkpoint")).for_each(|file| fs::remove_file(file).unwrap());
+        let node = home.start();
+        let (ok, said) = run(&home, "log verify");
+        assert!(!ok && said.contains(&format!("{topic}:0")), "{said}");
+        let (ok, said) = run(&home, "partition accept-loss --all --yes");
+        assert!(ok && node.stop().success(), "{said}");
+        home.change("cores.shard_count", "2");
+    }
+}
+
 fn redistribute_and_fail(home: &Home) {
     let _taken = std::net::TcpListener::bind(home.admin).unwrap();
     assert!(home.start_refused().1.contains("redistributed the partition logs"));

@@ -262,6 +262,11 @@ impl Journal {
         self.note(now, partition, chunk::note_of(mark), urgency)
     }
 
+    /// Writes an empty chunk if the journal has none yet. Only then can a checkpoint name a file that must exist.
+    pub(super) fn begin_file(&mut self, now: Instant) {
+        self.writer.iter_mut().for_each(|writer| writer.begin_file(now));
+    }
+
     /// Continues in the next file, with an empty chunk, unless that would have to wait for the disk. Once the marker is
     /// flushed, a checkpoint needs no earlier file.
     pub(super) fn roll_file(&mut self, now: Instant) -> Option<Marker> {

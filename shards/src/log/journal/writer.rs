@@ -300,6 +300,16 @@ impl JournalWriter {
         }
     }
 
+    /// See [`super::Journal::begin_file`].
+    pub fn begin_file(&mut self, now: Instant) {
+        if self.stop == JournalShutdown::No && self.sequence == 1 {
+            self.barrier_due = false;
+            (self.barrier, self.wanted) = (self.sequence, self.sequence);
+            self.open_chunk(now, 0);
+            self.seal();
+        }
+    }
+
     /// See [`super::Journal::roll_file`].
     pub fn roll_file(&mut self, now: Instant) -> Option<Marker> {
         let is_ready = self.files.is_ready(FileNo(self.next.file.0 + 1)) && !self.cannot_grow();

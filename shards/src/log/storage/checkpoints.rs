@@ -311,7 +311,8 @@ impl Checkpointer {
         self.state = CheckpointPhase::Syncing(Box::new(CheckpointSyncs {
             replay_from: first.unwrap_or(next),
             encoder,
-            noted: Lsn::ZERO,
+            // Until its first chunk is durable, a checkpoint can only say that the journal is empty.
+            noted: Lsn { chunk: journal.last_lsn().chunk.min(1), entry: 0 },
             next: 0,
             open: LiteMap::new(),
             todo: VecDeque::new(),

@@ -172,7 +172,9 @@ pub struct Storage {
     /// The report of a recovery that found no journal file, until there is one. A shard that was given partitions and
     /// has no journal has therefore lost it.
     unreported: Option<Box<StorageReport>>,
-    /// A new shard takes no records before it has a checkpoint. So no crash makes it rebuild a log (rule R63).
+    is_new: bool,
+    /// A new shard or journal takes no records before a checkpoint names its first file. So no crash makes it rebuild a
+    /// log (rule R63), and the loss of all its files shows.
     owes_first_checkpoint: bool,
 }
 
@@ -202,6 +204,7 @@ impl Storage {
             budget: None,
             recovery: Some(Box::new(StorageRecovery::new(config.journal.shard, Arc::default()))),
             unreported: None,
+            is_new: false,
             owes_first_checkpoint: false,
             core: StorageCore::new(config),
         }

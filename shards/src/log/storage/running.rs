@@ -274,11 +274,12 @@ impl Storage {
         let journal = self.core.journal.as_deref();
         let has_file = journal.is_some_and(|journal| journal.stats().files > 0);
         // A shard that has lost its journal starts on a full disk too, so that topics can be deleted. A new one waits.
-        let goes_without = !self.owes_first_checkpoint && journal.is_some_and(|it| it.cannot_grow());
+        let goes_without = !self.is_new && journal.is_some_and(|it| it.cannot_grow());
         let report = self.unreported.take_if(|_| has_file || goes_without);
         self.core.events.extend(report.map(StorageEvent::Recovered));
         if self.owes_first_checkpoint && has_file {
             self.owes_first_checkpoint = false;
+            self.core.journal.as_mut().expect("it has a file").begin_file(self.core.now);
             self.agenda.checkpoint.need();
         }
         if self.core.is_running()
@@ -663,11 +664,10 @@ impl Storage {
         let LostLogs { with_journal, with_checkpoint } = self.damages.lost_logs;
         let is_new =
             report.start == RecoverySource::New && report.logs == 0 && !with_journal && !with_checkpoint;
-        self.owes_first_checkpoint = is_new && self.core.is_repair_enabled;
-        if self.core.salvages()
-            && report.journal.files == 0
-            && matches!(report.start, RecoverySource::New | RecoverySource::Rebuilt)
-        {
+        let is_empty = self.core.journal.as_ref().is_some_and(|journal| journal.last_lsn().chunk == 0);
+        self.is_new = is_new && self.core.is_repair_enabled;
+        self.owes_first_checkpoint = (is_new || is_empty) && self.core.is_repair_enabled;
+        if self.core.salvages() && report.journal.files == 0 {
             self.unreported = Some(Box::new(report));
         } else {
             self.core.events.push_back(StorageEvent::Recovered(Box::new(report)));
