@@ -75,7 +75,6 @@ impl Partition {
             self.record_transactional(entry, Offset::ZERO);
         }
         self.derived_end = Some(base.plus(header.offsets())).filter(|&end| end < self.ends.log);
-        self.abort_left_open();
     }
 
     /// Forgets what was derived from the log if its start advances to `start` over batches that were never seen. They may

@@ -2,32 +2,10 @@
 
 use super::Partition;
 use crate::ids::{LeaderEpoch, Offset, Producer};
-use crate::mail::copy::{CopyPhase, CopyRole};
+use crate::mail::copy::CopyPhase;
 use crate::mail::{EpochEnd, PartitionError};
 
 impl Partition {
-    pub(crate) fn learn_copy(&mut self, copy: Option<CopyRole>) {
-        self.copy = copy.map(Box::new);
-        self.abort_left_open();
-    }
-
-    /// Aborts the transactions that are open at the end of a promoted copy and began before the log start.
-    ///
-    /// They may never get a marker, since the leader of the promotion may have skipped all their records (rule R38). The
-    /// outcome is certain without one, since a promotion commits nothing.
-    pub(super) fn abort_left_open(&mut self) {
-        let promoted = self.copy.as_ref().filter(|copy| copy.phase == CopyPhase::Promoted);
-        // A replica that is behind may yet get a commit of the source.
-        let end = promoted
-            .and_then(|copy| copy.end)
-            .filter(|end| *end <= self.derived_end.unwrap_or(self.ends.log));
-        if let Some(last) = end.and_then(|end| end.0.checked_sub(1))
-            && let Some(ledger) = &mut self.ledger
-        {
-            ledger.abort_begun_before(self.log_start, Offset(last));
-        }
-    }
-
     #[inline]
     pub(crate) fn copy_phase(&self) -> Option<CopyPhase> {
         self.copy.as_ref().map(|copy| copy.phase)

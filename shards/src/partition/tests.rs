@@ -433,39 +433,3 @@ fn a_deletion_over_a_hole_forgets_transactions_although_the_checkpoint_reflects_
         (Some(Offset(30)), Offset(30))
     );
 }
-
-#[test]
-fn a_promoted_copy_aborts_a_transaction_that_its_leader_may_have_skipped() {
-    use crate::ids::{ProducerEpoch, ProducerId};
-    use crate::mail::copy::{CopyPhase, CopyRole};
-    use crate::transaction::ledger::TxnStart;
-
-    // Returns the last stable offset and the number of aborted transactions, for a log with records up to 10.
-    let outcome = |first, start, phase, end, learns_first: bool| {
-        let mut partition = follower(0, &[(1, 0)], 10, 1);
-        partition.high_watermark = Offset(10);
-        let begun = TxnStart { epoch: ProducerEpoch(0), first: Offset(first) };
-        partition.ledger.get_or_insert_default().begin(ProducerId(7), begun);
-        let role =
-            CopyRole { phase, first_epoch: LeaderEpoch(0), floor: Offset::ZERO, end: Some(Offset(end)) };
-        partition.learn_copy(learns_first.then_some(role));
-        partition.start_at(Offset(start));
-        if !learns_first {
-            partition.learn_copy(Some(role));
-        }
-        (partition.last_stable().0, partition.ledger().unwrap().aborted.len())
-    };
-    for learns_first in [false, true] {
-        let promoted = |first, start, end| outcome(first, start, CopyPhase::Promoted, end, learns_first);
-        assert_eq!(promoted(2, 5, 10), (10, 1), "records that are left stay hidden");
-        assert_eq!(promoted(2, 8, 8), (10, 0), "no copied record is left");
-        assert_eq!(promoted(5, 5, 10), (5, 0), "every leader knows it, so its marker comes");
-        assert_eq!(promoted(2, 5, 11), (5, 0), "the last copied batch may commit it");
-        assert_eq!(promoted(4, 5, 4), (5, 0), "a client has begun it after the promotion");
-        assert_eq!(
-            outcome(2, 5, CopyPhase::Promoting, 10, learns_first),
-            (5, 0),
-            "the leader writes a marker"
-        );
-    }
-}

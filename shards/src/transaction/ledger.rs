@@ -170,20 +170,6 @@ impl Ledger {
         }
     }
 
-    /// Aborts the open transactions that began before `start`, as if their markers were at `last`.
-    pub(crate) fn abort_begun_before(&mut self, start: Offset, last: Offset) {
-        self.open.retain(|&id, begun| {
-            let stays = begun.first >= start || begun.first > last;
-            if !stays {
-                self.firsts.remove(&begun.first);
-                if last >= self.forgotten {
-                    self.aborted.insert((id, last), *begun);
-                }
-            }
-            stays
-        });
-    }
-
     /// Resets the ledger after the log was emptied and restarted at `start`. Open transactions are forgotten too,
     /// because a follower that skips deleted records may also have skipped the markers that ended those transactions.
     pub fn clear(&mut self, start: Offset) {
