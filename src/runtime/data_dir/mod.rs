@@ -17,14 +17,14 @@ use highwater_shards::log::disk::FolderName;
 use highwater_shards::reactor::file_system;
 use rustix::fs::{FlockOperation, flock};
 
-use crate::reserve;
-
 /// Name of a marker file. If the file exists, the directory's metadata must not be used. The file contains the reason.
 pub const OLDER_COPY: &str = "older-copy";
 /// Name of the file that `highwater restore node` leaves in the directory.
 pub const RESTORED: &str = "restored";
 /// Name of the folder with the partitions' logs. It may be a disk of its own.
 pub const PARTITIONS: &str = "partitions";
+/// Name of the file that reserves the space for a start.
+pub(crate) const RESERVE: &str = "reserve";
 /// Name of the file that reserves the space for an evacuation. It lies in [`PARTITIONS`] if that is a disk of its own.
 pub const EVACUATION_RESERVE: &str = "reserve.evacuation";
 /// Name of the lock file. A process holds the data directory by locking this file.
@@ -199,7 +199,7 @@ impl DataDir {
         let marker = path.join(OLDER_COPY);
         let write = || replace_file(&marker, &format!("{why} (noted in {})", marker.display()));
         write().or_else(|error| {
-            if reserve::is_refusal(&error) && std::fs::remove_file(path.join(reserve::NAMES[0])).is_ok() {
+            if is_refusal(&error) && std::fs::remove_file(path.join(RESERVE)).is_ok() {
                 return write();
             }
             Err(error)
@@ -248,6 +248,10 @@ impl DataDir {
     pub fn partitions(&self) -> PathBuf {
         self.path.join(PARTITIONS)
     }
+}
+
+pub(crate) fn is_refusal(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Gives a small file this content durably. A crash leaves the old content or the new one.

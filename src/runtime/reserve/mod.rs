@@ -35,9 +35,10 @@ use rustix::io::Errno;
 use tokio::task::JoinHandle;
 
 use self::evacuation::EvacuationReserve;
+use crate::data_dir::{RESERVE, is_refusal};
 
 /// The first is released last, and only by a start.
-pub const NAMES: [&str; 4] = ["reserve", "reserve.1", "reserve.2", "reserve.3"];
+pub const NAMES: [&str; 4] = [RESERVE, "reserve.1", "reserve.2", "reserve.3"];
 /// The size of each file. It far exceeds what the node writes to its databases at startup.
 const BYTES: u64 = 4 << 20;
 /// How much is written at a time where a file cannot be preallocated.
@@ -131,10 +132,6 @@ fn look(files: &ReserveFiles, space: &DiskSpace, is_metadata_refused: bool) -> i
         space.set_metadata_shortage(Some(shortage));
     }
     files.on_look(room.free_bytes, is_metadata_refused)
-}
-
-pub(crate) fn is_refusal(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// The node goes on without a reserve.
