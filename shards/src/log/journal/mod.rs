@@ -262,7 +262,7 @@ impl Journal {
         self.note(now, partition, chunk::note_of(mark), urgency)
     }
 
-    /// Writes an empty chunk if the journal has none yet. Only then can a checkpoint name a file that must exist.
+    /// Writes an empty chunk if the journal has a file but no chunk. Only then can a checkpoint name that file.
     pub(super) fn begin_file(&mut self, now: Instant) {
         self.writer.iter_mut().for_each(|writer| writer.begin_file(now));
     }

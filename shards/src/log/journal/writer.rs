@@ -302,7 +302,7 @@ impl JournalWriter {
 
     /// See [`super::Journal::begin_file`].
     pub fn begin_file(&mut self, now: Instant) {
-        if self.stop == JournalShutdown::No && self.sequence == 1 {
+        if self.stop == JournalShutdown::No && self.sequence == 1 && self.files.is_ready(self.next.file) {
             self.barrier_due = false;
             (self.barrier, self.wanted) = (self.sequence, self.sequence);
             self.open_chunk(now, 0);

@@ -172,6 +172,7 @@ pub struct Storage {
     /// The report of a recovery that found no journal file, until there is one. A shard that was given partitions and
     /// has no journal has therefore lost it.
     unreported: Option<Box<StorageReport>>,
+    /// Whether the shard has never had a log.
     is_new: bool,
     /// A new shard or journal takes no records before a checkpoint names its first file. So no crash makes it rebuild a
     /// log (rule R63), and the loss of all its files shows.
