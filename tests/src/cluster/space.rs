@@ -152,6 +152,7 @@ pub fn scale_limits(ShardConfig { storage, replication, .. }: &mut ShardConfig, 
     (storage.unmoved_bytes_soft, storage.unmoved_bytes_max) = (2 * file, 8 * file);
     (storage.checkpoint_bytes, storage.journal_bytes_max) = (*r.pick(&[2, 4]) * file, 32 * file);
     storage.move_bytes = file / *r.pick(&[2, 64]);
-    // The floor has to hold what is on its way to a follower that reports it. This is the share of a file of 2 MiB.
+    // The floor has to hold what is on its way to a follower that reports it. This is the share of a file of 2 MiB,
+    // for few streams. With smaller files or many shards, a real follower can overrun its floor.
     replication.catch_up_in_flight_max = replication.catch_up_in_flight_max.min(FILE_BYTES as usize / 4);
 }
