@@ -55,8 +55,11 @@ fn locks_move_with_their_partition_and_what_is_accepted_stays_so_on_other_cores(
     };
     let (one, other) = (open(&engine), open(&engine));
     publish(&engine, 0, 0..10);
-    publish(&engine, 1, 10..20);
-    let (mine, theirs) = (take(&one, 12), take(&other, 8));
+    publish(&engine, 1, 10..12);
+    // A worker that finds a leader slow asks the next one too, and would then lock more jobs than it wants.
+    let mine = take(&one, 12);
+    publish(&engine, 1, 12..20);
+    let theirs = take(&other, 8);
     assert!(values(&[&mine[..], &theirs].concat()).into_iter().eq(0..20), "the group begins at the end");
     for (partition, core) in [(0, 0), (0, 1), (1, 1), (1, 0)] {
         engine.move_to_core("jobs", partition, core).wait().unwrap();
