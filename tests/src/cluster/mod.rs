@@ -61,7 +61,7 @@ impl SimNodeBuilder for ClusterBuilder {
         config.storage.owned =
             OwnedPartitions::Listed(Arc::new(own.map(|(&partition, _)| partition).collect()));
         if plan.config.space.is_some() {
-            space::scale_limits(&mut config, plan.config.seed);
+            space::scale_limits(&mut config.storage, plan.config.seed);
         }
         let shards = plan.config.shards[plan.node];
         let speaks_kafka = plan.config.speaks_kafka;

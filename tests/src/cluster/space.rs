@@ -6,8 +6,8 @@ use std::time::Duration;
 use highwater_shards::ids::{PartitionId, PartitionIndex, TopicId};
 use highwater_shards::log::disk::SECTOR;
 use highwater_shards::log::room::Shortage;
+use highwater_shards::log::storage::StorageConfig;
 use highwater_shards::mail::{Durability, LogConfig};
-use highwater_shards::shard::ShardConfig;
 
 use super::config::{self, GROUPS_FROM, SPACE_FROM};
 use crate::config::{Config, Features, SimTopic};
@@ -146,13 +146,10 @@ pub fn draw_value_len(partition: PartitionId, rng: &mut Rng) -> u32 {
 }
 
 /// Gives the limits about the proportions to a journal file that they have on a real node.
-pub fn scale_limits(ShardConfig { storage, replication, .. }: &mut ShardConfig, seed: u64) {
+pub fn scale_limits(storage: &mut StorageConfig, seed: u64) {
     let (mut r, file) = (Rng::new(seed, "space limits", 0), u64::from(FILE_BYTES));
     storage.journal.backlog_bytes_max = FILE_BYTES as usize;
     (storage.unmoved_bytes_soft, storage.unmoved_bytes_max) = (2 * file, 8 * file);
     (storage.checkpoint_bytes, storage.journal_bytes_max) = (*r.pick(&[2, 4]) * file, 32 * file);
     storage.move_bytes = file / *r.pick(&[2, 64]);
-    // The floor has to hold what is on its way to a follower that reports it. This is the share of a file of 2 MiB,
-    // for few streams. With smaller files or many shards, a real follower can overrun its floor.
-    replication.catch_up_in_flight_max = replication.catch_up_in_flight_max.min(FILE_BYTES as usize / 4);
 }

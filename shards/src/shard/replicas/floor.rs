@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use litemap::LiteMap;
 
 use super::core::ReplicaCore;
-use crate::ids::{NodeId, PartitionId};
+use crate::ids::{NodeId, Offset, PartitionId};
 use crate::log::Slot;
 use crate::mail::PartitionError;
 use crate::time::Instant;
@@ -98,6 +98,18 @@ impl FullFollowers {
     /// Whether a follower has to wait for room before it catches up or leads.
     pub fn lacks_room_for(&self, core: &ReplicaCore, node: NodeId, id: PartitionId) -> bool {
         self.nodes.contains_key(&node) && !ignores_floor(core, id)
+    }
+}
+
+impl ReplicaCore {
+    /// Whether a follower has to drop records that were sent with `high_watermark`. No commit waits for those.
+    #[inline]
+    pub(in crate::shard) fn lacks_room_to_catch_up(&self, slot: Slot, high_watermark: Offset) -> bool {
+        let partition = &self.partitions[slot];
+        self.storage.is_below_floor()
+            && partition.log_end() < high_watermark
+            && partition.follower().is_some_and(|follower| !follower.in_sync)
+            && !ignores_floor(self, partition.id)
     }
 }
 

@@ -81,6 +81,25 @@ fn a_follower_leaves_the_isr_with_the_next_record_and_gets_only_the_log_start_un
 }
 
 #[test]
+fn a_follower_that_catches_up_drops_what_was_under_way_when_its_disk_filled() {
+    let mut world = World::new(RecordLocation::Journal, 2);
+    world.cut_off(C);
+    world.pass(20 * SECOND);
+    world.write_numbered(2..6);
+    world.held.insert((A, C));
+    world.cut_off.clear();
+    world.pass(3 * SECOND);
+    assert_eq!(world.state.isr, [A, B]);
+    set_full(&mut world, &[C], true);
+    world.held.clear();
+    world.pass(20 * SECOND);
+    assert_eq!(world.replica(C, 0).log_end(), Offset(2));
+    set_full(&mut world, &[C], false);
+    assert_eq!(world.state.isr, ALL);
+    world.assert_whole();
+}
+
+#[test]
 fn the_leader_refuses_producers_for_followers_that_the_isr_needs() {
     let mut world = World::new(RecordLocation::Journal, 1);
     set_full(&mut world, &[B, C], true);

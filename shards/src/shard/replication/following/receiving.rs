@@ -219,6 +219,12 @@ impl Following {
     ) -> Result<(), ReplicatedRecords> {
         let ReplicatedRecords { handle, epoch, ends, batches } = records;
         let Some(slot) = self.subscribed(replicas, conn, handle, epoch) else { return Ok(()) };
+        if replicas.lacks_room_to_catch_up(slot, ends.high_watermark) {
+            // All streams together can have more in flight than the floor holds.
+            unsubscribe(core, conn, handle);
+            self.resubscribe(core, slot, false);
+            return Ok(());
+        }
         let mut at = 0;
         while at < batches.len() {
             match append_batch(core, replicas, slot, &batches[at..], |own, header| own.fits(epoch, header)) {
