@@ -2,10 +2,26 @@
 
 use super::Partition;
 use crate::ids::{LeaderEpoch, Offset, Producer};
-use crate::mail::copy::CopyPhase;
+use crate::mail::copy::{CopyPhase, CopyRole};
 use crate::mail::{EpochEnd, PartitionError};
 
 impl Partition {
+    pub(crate) fn learn_copy(&mut self, copy: Option<CopyRole>) {
+        self.copy = copy.map(Box::new);
+        self.forget_deleted_transactions();
+    }
+
+    /// Forgets the source's open transactions whose records are all deleted.
+    ///
+    /// A replica that has skipped those records does not know them (rule R38), and writes no marker at a promotion.
+    pub(super) fn forget_deleted_transactions(&mut self) {
+        let (Some(copy), Some(ledger)) = (&self.copy, &mut self.ledger) else { return };
+        ledger.forget_open(|id, first| {
+            copy.end.is_none_or(|end| first < end)
+                && self.producers.last_offset(id).is_some_and(|last| (first..self.log_start).contains(&last))
+        });
+    }
+
     #[inline]
     pub(crate) fn copy_phase(&self) -> Option<CopyPhase> {
         self.copy.as_ref().map(|copy| copy.phase)

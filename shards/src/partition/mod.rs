@@ -496,11 +496,12 @@ impl Partition {
         first.then(|| self.producers.idle_since().unwrap_or(now) + self.producer_expiry)
     }
 
-    /// Expires producers that were idle for too long. Returns the time at which to call this again, or `None` if
-    /// no producer is left.
+    /// Expires producers that were idle for too long and have no open transaction. Returns the time at which to call this
+    /// again, or `None` if no such producer is left.
     pub fn expire_producers(&mut self, now: Instant) -> Option<Instant> {
-        self.producers.expire_idle(now, self.producer_expiry);
-        let next = self.producers.idle_since().map(|since| since + self.producer_expiry);
+        let ledger = self.ledger.as_deref();
+        self.producers.expire_idle(now, self.producer_expiry, |id| producer_memory::is_open(ledger, id));
+        let next = self.idlest_producer().map(|(since, _)| since + self.producer_expiry);
         self.is_producer_expiry_armed = next.is_some();
         next
     }

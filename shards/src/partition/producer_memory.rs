@@ -39,7 +39,7 @@ impl Sum for ProducerMemory {
     }
 }
 
-fn is_open(ledger: Option<&Ledger>, id: ProducerId) -> bool {
+pub(super) fn is_open(ledger: Option<&Ledger>, id: ProducerId) -> bool {
     ledger.is_some_and(|ledger| ledger.open().contains_key(&id))
 }
 

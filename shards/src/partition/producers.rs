@@ -296,6 +296,12 @@ impl Producers {
         self.by_id.contains_key(&id)
     }
 
+    /// Returns the offset of a producer's last record, if it is known.
+    pub(super) fn last_offset(&self, id: ProducerId) -> Option<Offset> {
+        let batch = Some(self.get(id)?.newest()).filter(|batch| !batch.is_none())?;
+        Some(batch.base_offset.plus(u64::from(batch.last.0.wrapping_sub(batch.first.0) & i32::MAX as u32)))
+    }
+
     /// Returns `(id, epoch, last sequence number, time of last batch)` for each producer. The time is accurate to one
     /// second.
     pub(super) fn last_batches(
@@ -384,11 +390,16 @@ impl Producers {
 
     /// Expires the producers that sent nothing for [`EXPIRY`], with a precision of one second.
     pub fn expire(&mut self, now: Instant) {
-        self.expire_idle(now, EXPIRY);
+        self.expire_idle(now, EXPIRY, |_| false);
     }
 
-    pub(super) fn expire_idle(&mut self, now: Instant, idle: Duration) {
-        while let Some(&(noted, id)) = self.by_last_activity.first()
+    pub(super) fn expire_idle(
+        &mut self,
+        now: Instant,
+        idle: Duration,
+        is_spared: impl Fn(ProducerId) -> bool,
+    ) {
+        while let Some((noted, id)) = self.idlest(&is_spared)
             && now - noted >= idle
         {
             self.forget(id);

@@ -433,3 +433,48 @@ fn a_deletion_over_a_hole_forgets_transactions_although_the_checkpoint_reflects_
         (Some(Offset(30)), Offset(30))
     );
 }
+
+#[test]
+fn a_copy_forgets_an_open_transaction_with_its_last_record() {
+    use crate::batch::{Attributes, BatchProducer};
+    use crate::ids::{ProducerEpoch, ProducerId, Sequence};
+    use crate::mail::copy::{CopyPhase, CopyRole};
+    use crate::transaction::ledger::Entry;
+
+    // Returns the last stable offset of a log up to 10, whose open transaction has the offsets 2 to 4.
+    let last_stable = |start, copied_end: Option<Option<u64>>, learns_first: bool| {
+        let mut partition = follower(0, &[(1, 0)], 2, 1);
+        let producer =
+            BatchProducer { id: ProducerId(7), epoch: ProducerEpoch(0), base_sequence: Sequence(5) };
+        let empty = BatchBuilder::new().producer(producer).attributes(Attributes::OF_TRANSACTION);
+        let batch = (0..3).fold(empty, |batch, _| batch.record(0, None, Some(b"open"))).build();
+        let header = parse_header(&batch).unwrap();
+        partition.replicated(Instant::ZERO, &header, Offset(2), LeaderEpoch(1));
+        partition.record_transactional(Entry::of(&header, Offset(2), &batch).unwrap(), Offset::ZERO);
+        (partition.ends.log, partition.high_watermark) = (Offset(10), Offset(10));
+        assert_eq!(partition.expire_producers(Instant::ZERO + 2 * producers::EXPIRY), None);
+        let role = copied_end.map(|end| CopyRole {
+            phase: if end.is_some() { CopyPhase::Promoted } else { CopyPhase::Copying },
+            first_epoch: LeaderEpoch(0),
+            floor: Offset::ZERO,
+            end: end.map(Offset),
+        });
+        partition.learn_copy(role.filter(|_| learns_first));
+        partition.start_at(Offset(start));
+        if !learns_first {
+            partition.learn_copy(role);
+        }
+        partition.last_stable().0
+    };
+    for learns_first in [false, true] {
+        assert_eq!(last_stable(5, Some(None), learns_first), 10);
+        assert_eq!(last_stable(5, Some(Some(8)), learns_first), 10);
+        assert_eq!(last_stable(4, Some(None), learns_first), 4, "a record is left");
+        assert_eq!(
+            last_stable(5, Some(Some(2)), learns_first),
+            5,
+            "a client has begun it after the promotion"
+        );
+        assert_eq!(last_stable(5, None, learns_first), 5, "its coordinator will end it");
+    }
+}

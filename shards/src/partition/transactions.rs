@@ -54,9 +54,10 @@ impl Partition {
         ledger.forget_before(compacted);
     }
 
-    /// Forgets the aborted transactions whose records were deleted. An open one stays, since its marker is yet to come.
+    /// Forgets the aborted transactions whose records were deleted. An open one stays if its marker is sure to come.
     pub(super) fn trim_ledger(&mut self) {
         self.ledger.iter_mut().for_each(|ledger| ledger.forget_before(self.log_start));
+        self.forget_deleted_transactions();
     }
 
     /// Forgets the fencing state (the last transaction marker) of each producer that has been idle for the

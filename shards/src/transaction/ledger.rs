@@ -170,6 +170,17 @@ impl Ledger {
         }
     }
 
+    /// Forgets the open transactions for whose producer and first offset `is_deleted` is true.
+    pub(crate) fn forget_open(&mut self, is_deleted: impl Fn(ProducerId, Offset) -> bool) {
+        self.open.retain(|&id, begun| {
+            let goes = is_deleted(id, begun.first);
+            if goes {
+                self.firsts.remove(&begun.first);
+            }
+            !goes
+        });
+    }
+
     /// Resets the ledger after the log was emptied and restarted at `start`. Open transactions are forgotten too,
     /// because a follower that skips deleted records may also have skipped the markers that ended those transactions.
     pub fn clear(&mut self, start: Offset) {

@@ -20,7 +20,7 @@ impl TieredReplicas {
     /// Takes a replica's history, in a bucket or in another cluster, from the latest metadata.
     pub fn learn_history(&mut self, core: &mut ReplicaCore, slot: Slot) {
         let partition = &mut core.partitions[slot];
-        partition.copy = core.topics.as_ref().and_then(|topics| topics.copy(partition.id)).map(Box::new);
+        partition.learn_copy(core.topics.as_ref().and_then(|topics| topics.copy(partition.id)));
         partition.tiered = core.topics.as_ref().and_then(|topics| topics.tiered(partition.id)).map(Box::new);
         if partition.tiered.is_some() {
             self.slots.insert(slot);
