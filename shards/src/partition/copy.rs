@@ -11,13 +11,15 @@ impl Partition {
         self.forget_deleted_transactions();
     }
 
-    /// Forgets the source's open transactions whose records are all deleted.
+    /// Forgets the source's open transactions whose records are all deleted, once the copy is promoted.
     ///
-    /// A replica that has skipped those records does not know them (rule R38), and writes no marker at a promotion.
+    /// The leader of the promotion has written no marker for those that it had skipped (rule R38).
     pub(super) fn forget_deleted_transactions(&mut self) {
-        let (Some(copy), Some(ledger)) = (&self.copy, &mut self.ledger) else { return };
+        let end =
+            self.copy.as_ref().filter(|copy| copy.phase == CopyPhase::Promoted).and_then(|copy| copy.end);
+        let (Some(end), Some(ledger)) = (end, &mut self.ledger) else { return };
         ledger.forget_open(|id, first| {
-            copy.end.is_none_or(|end| first < end)
+            first < end
                 && self.producers.last_offset(id).is_some_and(|last| (first..self.log_start).contains(&last))
         });
     }

@@ -435,14 +435,14 @@ fn a_deletion_over_a_hole_forgets_transactions_although_the_checkpoint_reflects_
 }
 
 #[test]
-fn a_copy_forgets_an_open_transaction_with_its_last_record() {
+fn a_promoted_copy_forgets_an_open_transaction_with_its_last_record() {
     use crate::batch::{Attributes, BatchProducer};
     use crate::ids::{ProducerEpoch, ProducerId, Sequence};
     use crate::mail::copy::{CopyPhase, CopyRole};
     use crate::transaction::ledger::Entry;
 
     // Returns the last stable offset of a log up to 10, whose open transaction has the offsets 2 to 4.
-    let last_stable = |start, copied_end: Option<Option<u64>>, learns_first: bool| {
+    let last_stable = |start, phase, end: Option<u64>, learns_first: bool| {
         let mut partition = follower(0, &[(1, 0)], 2, 1);
         let producer =
             BatchProducer { id: ProducerId(7), epoch: ProducerEpoch(0), base_sequence: Sequence(5) };
@@ -453,12 +453,8 @@ fn a_copy_forgets_an_open_transaction_with_its_last_record() {
         partition.record_transactional(Entry::of(&header, Offset(2), &batch).unwrap(), Offset::ZERO);
         (partition.ends.log, partition.high_watermark) = (Offset(10), Offset(10));
         assert_eq!(partition.expire_producers(Instant::ZERO + 2 * producers::EXPIRY), None);
-        let role = copied_end.map(|end| CopyRole {
-            phase: if end.is_some() { CopyPhase::Promoted } else { CopyPhase::Copying },
-            first_epoch: LeaderEpoch(0),
-            floor: Offset::ZERO,
-            end: end.map(Offset),
-        });
+        let role =
+            Some(CopyRole { phase, first_epoch: LeaderEpoch(0), floor: Offset::ZERO, end: end.map(Offset) });
         partition.learn_copy(role.filter(|_| learns_first));
         partition.start_at(Offset(start));
         if !learns_first {
@@ -467,14 +463,15 @@ fn a_copy_forgets_an_open_transaction_with_its_last_record() {
         partition.last_stable().0
     };
     for learns_first in [false, true] {
-        assert_eq!(last_stable(5, Some(None), learns_first), 10);
-        assert_eq!(last_stable(5, Some(Some(8)), learns_first), 10);
-        assert_eq!(last_stable(4, Some(None), learns_first), 4, "a record is left");
+        let promoted = |start, end| last_stable(start, CopyPhase::Promoted, end, learns_first);
+        assert_eq!(promoted(5, Some(8)), 10);
+        assert_eq!(promoted(4, Some(8)), 4, "a record is left");
+        assert_eq!(promoted(5, Some(2)), 5, "a client has begun it after the promotion");
+        assert_eq!(promoted(5, None), 5, "the partition was added after the promotion");
         assert_eq!(
-            last_stable(5, Some(Some(2)), learns_first),
+            last_stable(5, CopyPhase::Promoting, Some(8), learns_first),
             5,
-            "a client has begun it after the promotion"
+            "a marker reaches all replicas"
         );
-        assert_eq!(last_stable(5, None, learns_first), 5, "its coordinator will end it");
     }
 }

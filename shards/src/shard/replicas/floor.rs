@@ -102,7 +102,7 @@ impl FullFollowers {
 }
 
 impl ReplicaCore {
-    /// Whether a follower has to drop records that were sent with `high_watermark`. No commit waits for those.
+    /// Whether a follower has to drop records that were sent with `high_watermark`, and fetch them once it has room.
     #[inline]
     pub(in crate::shard) fn lacks_room_to_catch_up(&self, slot: Slot, high_watermark: Offset) -> bool {
         let partition = &self.partitions[slot];

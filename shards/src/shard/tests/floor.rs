@@ -84,12 +84,14 @@ fn a_follower_leaves_the_isr_with_the_next_record_and_gets_only_the_log_start_un
 fn a_follower_that_catches_up_drops_what_was_under_way_when_its_disk_filled() {
     let mut world = World::new(RecordLocation::Journal, 2);
     world.cut_off(C);
+    world.produce(Acks::Leader, keyed("missed")).unwrap();
+    world.written.push("missed".into());
     world.pass(20 * SECOND);
-    world.write_numbered(2..6);
+    let sent = world.stats(A).bytes_out_catch_up;
     world.held.insert((A, C));
     world.cut_off.clear();
     world.pass(3 * SECOND);
-    assert_eq!(world.state.isr, [A, B]);
+    assert!(world.stats(A).bytes_out_catch_up > sent, "the record is under way");
     set_full(&mut world, &[C], true);
     world.held.clear();
     world.pass(20 * SECOND);

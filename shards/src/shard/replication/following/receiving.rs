@@ -219,8 +219,10 @@ impl Following {
     ) -> Result<(), ReplicatedRecords> {
         let ReplicatedRecords { handle, epoch, ends, batches } = records;
         let Some(slot) = self.subscribed(replicas, conn, handle, epoch) else { return Ok(()) };
-        if replicas.lacks_room_to_catch_up(slot, ends.high_watermark) {
-            // All streams together can have more in flight than the floor holds.
+        // All streams together can have more in flight than the floor holds. An older leader would send it again.
+        if replicas.lacks_room_to_catch_up(slot, ends.high_watermark)
+            && core.peer_supports(conn, |peer| peer.supports_space)
+        {
             unsubscribe(core, conn, handle);
             self.resubscribe(core, slot, false);
             return Ok(());
