@@ -121,7 +121,7 @@ pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
 /// The update to a log's in-memory state that is applied once a set of file changes is complete.
 #[derive(Debug)]
 pub(super) enum FileChangeEffect {
-    /// The stray files are gone. `cut` is the first segment that was shortened, which is not durable yet.
+    /// The stray files are gone. `cut` is the first segment that may have been shortened, which is not durable yet.
     CleanedUp { cut: Option<SegmentMeta> },
     /// The compacted segments are now synced, so the files that they replace may be removed. Only a log that was
     /// recovered without a checkpoint needs this step.

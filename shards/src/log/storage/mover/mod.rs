@@ -176,7 +176,8 @@ impl Mover {
             Ok(files) => files,
             Err(error) => return core.fail(FatalReason::FolderFailed { partition, error }),
         };
-        let (mut todo, mut first_cut) = (VecDeque::new(), log.segments.len());
+        // A killed incarnation may have cut the last segment, which a power loss would undo.
+        let (mut todo, mut first_cut) = (VecDeque::new(), log.segments.len().saturating_sub(1));
         let mut is_there = vec![false; log.segments.len()];
         for (file, bytes) in files.into_iter().filter(|&(file, bytes)| end_mark(file, bytes).is_none()) {
             let (FileName::Segment(name) | FileName::Index(name)) = file else { continue };
@@ -394,6 +395,7 @@ pub(super) fn on_put(
             let leftover = kept.map_or(FileChange::Remove(file), |bytes| FileChange::Cut(file, bytes));
             log.work.leftover = Some(Box::new(leftover));
             log.unsynced.folder |= work.is_new;
+            log.unsynced.add(&work.segment);
             core.on_no_space(&file);
             agenda.requeue_if_pending(core, slot);
             return;

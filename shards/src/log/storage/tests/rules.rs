@@ -688,7 +688,7 @@ fn what_came_while_a_checkpoint_was_made_is_released_when_little_more_comes() {
 }
 
 #[test]
-fn files_that_a_killed_incarnation_removed_do_not_come_back_after_the_next_checkpoint() {
+fn what_a_killed_incarnation_removed_or_cut_off_does_not_come_back_after_the_next_checkpoint() {
     let is_replace = |op: &DiskOp| matches!(op, DiskOp::Replace { .. });
     for seed in 0..20 {
         let mut rig = Rig::started(seed);
@@ -723,7 +723,11 @@ fn files_that_a_killed_incarnation_removed_do_not_come_back_after_the_next_check
             rig.settle();
         }
         rig.rest();
+        let before = rig.disk.files.clone();
         rig.crash(true);
+        for (name, file) in rig.disk.files.iter().filter(|(name, _)| matches!(name, FileName::Segment(_))) {
+            assert!(file.content.len() <= before[name].content.len(), "seed {seed}: {name} has grown");
+        }
         rig.disk.files.remove(&FileName::Checkpoint);
         rig.recover();
         rig.check_recovered();
