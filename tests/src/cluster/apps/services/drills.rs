@@ -31,11 +31,17 @@ impl ServiceLoad {
         if self.jumped_node.get() == Some(node) { JUMP_MS } else { 0 }
     }
 
-    /// Returns a node with a replica and the old program, once the upgrade has begun.
-    fn outdated_node(&self) -> Option<usize> {
-        let (image, upgraded) = (self.env.image(), self.upgraded.borrow().clone()?);
-        let replicas = image.topic(SERVICE)?.partitions.iter().flat_map(|state| &state.replicas);
-        replicas.map(|node| index_of(*node)).find(|node| !upgraded.contains(node))
+    /// Returns the node of each replica.
+    pub(super) fn hosts(&self) -> Vec<usize> {
+        let image = self.env.image();
+        let partitions = image.topic(SERVICE).into_iter().flat_map(|topic| topic.partitions.iter());
+        partitions.flat_map(|state| &state.replicas).map(|node| index_of(*node)).collect()
+    }
+
+    /// Returns the nodes with a replica and the old program, once the upgrade has begun.
+    fn outdated_nodes(&self) -> impl Iterator<Item = usize> {
+        let upgraded = self.upgraded.borrow().clone();
+        self.hosts().into_iter().filter(move |node| upgraded.as_ref().is_some_and(|all| !all.contains(node)))
     }
 
     /// Returns the lowest version of the partitions, and checks that none is ahead of a node.
@@ -47,7 +53,9 @@ impl ServiceLoad {
             else {
                 return 0;
             };
-            let outdated = self.outdated_node().filter(|_| status.version > 1);
+            let outdated = self
+                .outdated_nodes()
+                .find(|node| status.version > 1 && !self.not_awaited.borrow().contains(node));
             self.env.check(outdated.is_none(), NAME, || {
                 format!("{partition} is upgraded before node {outdated:?}")
             });
@@ -82,7 +90,7 @@ impl ServiceLoad {
     /// Restarts the nodes that no fault has restarted since the upgrade began.
     pub(super) async fn finish_upgrade(&self) {
         let env = &self.env;
-        while let Some(node) = self.outdated_node() {
+        while let Some(node) = self.outdated_nodes().next() {
             env.take_down(node).await;
             env.rest(0..1000).await;
             self.version().await;

@@ -42,6 +42,8 @@ pub struct ServiceLoad {
     addresses: Cell<u64>,
     /// The nodes with the new program, once the upgrade has begun.
     upgraded: RefCell<Option<BTreeSet<usize>>>,
+    /// The nodes that have had no replica at some time since then. The balancer can give them one after the switch.
+    not_awaited: RefCell<BTreeSet<usize>>,
     /// The node whose snapshot jobs stand still, and the one whose clock is far ahead.
     held_node: Cell<Option<usize>>,
     jumped_node: Cell<Option<usize>>,
@@ -74,8 +76,8 @@ impl SimServiceClient {
 
 impl ServiceLoad {
     pub fn new(env: &Rc<TaskEnv>) -> Self {
-        let (calls, addresses, upgraded, held_node, jumped_node, stored) = Default::default();
-        Self { env: Rc::clone(env), calls, addresses, upgraded, held_node, jumped_node, stored }
+        let (calls, addresses, upgraded, not_awaited, held_node, jumped_node, stored) = Default::default();
+        Self { env: Rc::clone(env), calls, addresses, upgraded, not_awaited, held_node, jumped_node, stored }
     }
 
     pub async fn create(&self) {
@@ -93,6 +95,12 @@ impl ServiceLoad {
 
     /// Sees each operation of a host.
     pub fn on_op(&self, topic: &str, partition: PartitionId, op: &Op) {
+        if topic == SERVICE && self.upgraded.borrow().is_some() {
+            let hosts = self.hosts();
+            self.not_awaited
+                .borrow_mut()
+                .extend((0..self.env.config.nodes).filter(|node| !hosts.contains(node)));
+        }
         if let (Op::DeleteRecords { before: Some(before), .. }, SERVICE) = (op, topic) {
             let is_stored = self.stored.borrow().contains(&(partition, before.0));
             self.env
