@@ -394,8 +394,6 @@ pub(super) fn on_put(
             let kept = log.segments.last().filter(|_| !work.is_new).map(|last| last.bytes);
             let leftover = kept.map_or(FileChange::Remove(file), |bytes| FileChange::Cut(file, bytes));
             log.work.leftover = Some(Box::new(leftover));
-            log.unsynced.folder |= work.is_new;
-            log.unsynced.add(&work.segment);
             core.on_no_space(&file);
             agenda.requeue_if_pending(core, slot);
             return;
@@ -450,7 +448,11 @@ fn apply_effect(core: &mut StorageCore, agenda: &mut Agenda, slot: Slot, then: F
             log.stray_files = StrayFiles::Unknown;
             agenda.moves.search_folder(slot);
         }
-        FileChangeEffect::Cleared => log.work.leftover = None,
+        FileChangeEffect::Cleared => match log.work.leftover.take().as_deref() {
+            Some(FileChange::Cut(..)) => log.segments.last().iter().for_each(|cut| log.unsynced.add(cut)),
+            Some(FileChange::Remove(FileName::Segment(_))) => log.unsynced.folder = true,
+            _ => {}
+        },
         FileChangeEffect::NoteApplied { lsn, segments, start, end, grows } => {
             let noticed = log.notes.pop_front().expect("the note waits until it takes effect");
             assert_eq!(noticed.lsn, lsn, "notes take effect in order");
