@@ -46,7 +46,7 @@ impl ServiceLoad {
 
     /// Returns the lowest version of the partitions, and checks that none is ahead of a node.
     async fn version(&self) -> u32 {
-        let mut lowest = u32::MAX;
+        let (mut lowest, mut highest) = (u32::MAX, 0);
         for partition in self.env.partitions(SERVICE) {
             let ServiceResponse::Status(status) =
                 self.ask_leader(partition, ServiceRequest::Describe).await.0
@@ -59,7 +59,10 @@ impl ServiceLoad {
             self.env.check(outdated.is_none(), NAME, || {
                 format!("{partition} is upgraded before node {outdated:?}")
             });
-            lowest = lowest.min(status.version);
+            (lowest, highest) = (lowest.min(status.version), highest.max(status.version));
+        }
+        if (lowest, highest) == (1, 1) {
+            self.not_awaited.borrow_mut().clear();
         }
         lowest
     }

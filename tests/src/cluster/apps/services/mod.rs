@@ -42,7 +42,8 @@ pub struct ServiceLoad {
     addresses: Cell<u64>,
     /// The nodes with the new program, once the upgrade has begun.
     upgraded: RefCell<Option<BTreeSet<usize>>>,
-    /// The nodes that have had no replica at some time since then. The balancer can give them one after the switch.
+    /// The nodes that have had no replica since the service was last seen at its old version. The balancer can give them
+    /// one after the switch.
     not_awaited: RefCell<BTreeSet<usize>>,
     /// The node whose snapshot jobs stand still, and the one whose clock is far ahead.
     held_node: Cell<Option<usize>>,
