@@ -21,8 +21,10 @@ use crate::judge::Judge;
 use crate::net::node_id;
 
 pub(super) const STEP: Duration = Duration::from_secs(1);
-/// The most that the other program takes of a disk. The survivor, the journals and the floor need the rest.
+/// The most that the other program takes of a disk. The rest mostly holds the survivor, the journals and the floor.
 const FOREIGN_PERCENT_MAX: u64 = 55;
+/// What an idle journal keeps on a tight disk after bulk: a spare file, the current one and three ahead.
+const LEAN_JOURNAL_FILES: u64 = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SpaceStage {
@@ -111,6 +113,21 @@ impl<B: SimNodeBuilder> SimNode<B> {
             volume.foreign_bytes += free;
         }
         volume.is_program_writing = has_large;
+    }
+
+    /// Has the other program give back what the node needs even after it has freed all that it can.
+    fn leave_needed_room(&mut self, file_bytes: u64) {
+        let is_kept = |(name, _): &(SegmentName, u64)| name.partition.topic != LARGE && !name.is_adopted();
+        // A file that was replaced and has stayed does not count.
+        let kept =
+            self.segment_sizes().filter(is_kept).map(|(name, bytes)| ((name.partition, name.base), bytes));
+        let kept_bytes: u64 = BTreeMap::from_iter(kept).values().sum();
+        let journal_bytes = self.hosts.len() as u64 * LEAN_JOURNAL_FILES * file_bytes;
+        let Some(Volume { bytes, foreign_bytes, space: Some(space), .. }) = &mut self.volume else { return };
+        // Producers go on only half a file above the floor.
+        let needed =
+            kept_bytes + journal_bytes + space.reserve_bytes() + space.floor_bytes() + file_bytes / 2;
+        *foreign_bytes = bytes.saturating_sub(needed).min(*foreign_bytes);
     }
 
     /// Tells a shard's disk what the whole node has left, before the disk carries out operations.
@@ -222,6 +239,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             SpaceStage::Freeing
                 if self.phase != WorldPhase::Faults && self.now >= self.healed_at + REST_MIN =>
             {
+                self.nodes.iter_mut().for_each(|node| node.leave_needed_room(self.config.file_bytes));
                 match self.check_at_rest() {
                     Ok(()) => self.space_stage = SpaceStage::Done,
                     Err(violation) if self.now >= self.healed_at + REST_MAX => return Err(violation),

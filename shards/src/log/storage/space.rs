@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! ample        everything runs
-//! tight        the journal keeps no spare files, and every file that is a fifth dead is evacuated
+//! tight        the journal keeps one spare file, and every file that is a fifth dead is evacuated
 //! below floor  producers, mirrors, repairs and catch-up wait; deletions and internal topics go on
 //! exhausted    moves and compaction wait too; only evacuation and checkpoints write
 //! ```
