@@ -39,6 +39,7 @@ SECTIONS = {
     "calls": (OURS, BASELINE),
     "failover": ALL,
     "embedded": (OURS,),
+    "polled": (OURS,),
 }
 KAFKA_HEAP_GIB = 4
 KAFKA_KEYS = (
@@ -148,7 +149,7 @@ class Comparison:
             "history-small": lambda brokers: sections.history(brokers, is_small=True),
             "soak": lambda brokers: sections.soak(brokers, plan.bulk_rate, plan.soak_seconds[broker]),
         }
-        compared, keys = (["one", "many", "held"], KAFKA_KEYS) if broker == KAFKA else (list(sections.ON_THREE_NODES), ())
+        compared, keys = (["one", "many", "held", "flushed"], KAFKA_KEYS) if broker == KAFKA else (list(sections.ON_THREE_NODES), ())
         compared = list(self.plan.replica_loads) or compared
         others: dict[str, Callable[[], Measured]] = {
             "replicas": lambda: self.on_new_nodes(broker, 3, lambda brokers: sections.replicas(brokers, compared), *keys),
@@ -162,6 +163,7 @@ class Comparison:
             "calls": lambda: sections.calls(setting, plan.ledgers[broker]),
             "failover": lambda: self.on_new_nodes(broker, 3, sections.failover),
             "embedded": lambda: sections.embedded(setting),
+            "polled": lambda: sections.polled(setting),
         }
         return self.on_one_node(broker, single[section]) if section in single else others[section]()
 

@@ -50,6 +50,7 @@ ON_THREE_NODES = {
         ("held", spread(16), retention(32, 64), IDLE_RATE, 3),
     )
 }
+ON_THREE_NODES["flushed"] = replace(ON_THREE_NODES["one"], topic="flushed", durability="fsync")
 
 
 def first_row(setting: Setting, *words: object, seconds: float = 40) -> Sample:
@@ -86,6 +87,13 @@ def embedded(setting: Setting) -> Measured:
         flags = [f"--topic-config={each}" for each in (f"highwater.durability={durability}", *BULK_RETENTION)]
         flags += [f"--dir={setting.folder}", f"--duration={setting.duration}", *load]
         yield name, first_row(setting, "embedded", *flags, seconds=setting.seconds + 40)
+
+
+def polled(setting: Setting) -> Measured:
+    flags = ["--polled", "--record-size=104", f"--dir={setting.folder}", f"--duration={setting.duration}", "--json"]
+    rows = json.loads(setting.run(setting.bench, "embedded", *flags, seconds=3 * setting.seconds + 40))
+    for name, row in zip(("floor", "delivered", "read"), rows, strict=True):
+        yield name, sample_of(row["per_second"], row)
 
 
 def warm_clients(brokers: Brokers, clients: Sequence[Client]) -> None:

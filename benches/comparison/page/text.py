@@ -71,6 +71,7 @@ def replica_rows() -> list[Row]:
         Row("one in flight", "replicas-one-in-flight", "replicated", both, ("floors", "replicated")),
         Row("one in flight, flushed", "replicas-one-in-flight", "fsync", both, ("floors", "fsync")),
         Row(f"{IDLE_RATE:,}/s in batches of 100 KB", "replicas", "held", both),
+        Row("bulk into one partition, flushed", "replicas", "flushed", ("rate", "p99")),
         Row("bulk into one partition", "replicas", "one", ("rate", "p99")),
         Row("bulk into 48 partitions", "replicas", "many", ("rate", "p99")),
         Row("the leader of 1,000 partitions is killed", "failover", "", ("longest",)),
@@ -104,6 +105,8 @@ EMBEDDED_ROWS = [
 # Each with the load of its section that it is compared with.
 OWN_ROWS = [
     *((replace(row, label=f"embedded: {row.label}"), "none") for row in EMBEDDED_ROWS),
+    (Row("polled: until the delivery report, against the floor", "polled", "delivered", ("p50", "p99")), "floor"),
+    (Row("polled: until a reader has the record, against the floor", "polled", "read", ("p50", "p99")), "floor"),
     (Row("a new cluster's first 4 s, flushed, against later", "new-cluster", "first", ("p99",)), "later"),
     (Row("one call of a service in flight, against a record", "calls", "1 calls", ("p50",)), "1 records"),
     (Row("64 calls in flight, against 64 records", "calls", "64 calls", ("rate",)), "64 records"),
