@@ -63,7 +63,7 @@ pub enum AppendRefused {
     /// The disk is full.
     #[error("disk full: no space for the next journal file")]
     Full,
-    /// Too many appended bytes are waiting for the disk. A later attempt may succeed.
+    /// Too many appended bytes are waiting for a flush or for a new file. A later attempt may succeed.
     #[error("too many bytes are waiting to be flushed")]
     Overloaded,
     /// The journal is recovering, stopping or failed, or the partition's log was dropped.

@@ -364,6 +364,11 @@ impl Journal {
         self.writer.as_ref().is_some_and(|writer| writer.is_overloaded(chunk::ENTRY_HEADER_BYTES + len))
     }
 
+    /// Whether a batch of `len` bytes would be refused until the file exists that earlier entries wait for.
+    pub(super) fn outruns_files(&self, len: usize) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.outruns_files(chunk::ENTRY_HEADER_BYTES + len))
+    }
+
     pub(super) fn flush_soon(&mut self) {
         self.running().into_iter().for_each(JournalWriter::flush_soon);
     }

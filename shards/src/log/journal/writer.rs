@@ -33,6 +33,9 @@
 //!
 //! # Full disk
 //!
+//! Batches are accepted for at most one file that does not exist yet. If the disk refuses it, no checkpoint or deletion
+//! ends until they are written, and the node's reserve has the room of only one ordinary file.
+//!
 //! On a copy-on-write file system, even an overwrite can fail because the disk is full. The write is then retried at
 //! the same position every second, and appends are refused until the write succeeds. Meanwhile the chunk is missing or
 //! torn on disk, as after a crash. That is safe, because neither this chunk nor any later chunk was reported flushed.
@@ -193,6 +196,9 @@ impl JournalWriter {
         urgency: Urgency,
     ) -> Result<AppendedBatch, AppendRefused> {
         let need = ENTRY_HEADER_BYTES + batch.len();
+        if self.outruns_files(need) {
+            return Err(AppendRefused::Overloaded);
+        }
         let before = self.open_for(now, need, self.note_reserve())?;
         let block = self.blocks.current();
         let len = u32::try_from(batch.len()).expect("a batch fits a file, whose sectors fit 32 bits");
@@ -860,6 +866,12 @@ impl JournalWriter {
         let bytes_max = self.config.backlog_bytes_max.saturating_mul(OVERLOAD_FACTOR);
         // A huge batch may exceed the limit. It cannot wait for an empty backlog, because its own mark precedes it.
         self.unflushed_bytes + need.min(bytes_max / 4 * 3) > bytes_max
+    }
+
+    /// Whether a batch has to wait, because it would leave notes no room in the one file that is still being created.
+    pub fn outruns_files(&self, need: usize) -> bool {
+        let len = CHUNK_HEADER_BYTES + need + self.note_reserve() as usize;
+        self.waits_for_file() && !self.cannot_grow() && self.place(len).file > self.next.file
     }
 
     pub fn lacks_space(&self) -> bool {

@@ -84,7 +84,7 @@ impl Backlog {
     }
 
     /// Whether an append of `len` bytes must wait for the disk to catch up. Any of these makes the append wait:
-    /// - Too many bytes in the journal are not flushed yet.
+    /// - Too many bytes in the journal are not flushed yet, or wait for a new file.
     /// - Too many bytes are not yet written to segments. This case also switches segment writes to full speed.
     /// - The journal has reached its size limit, or a required checkpoint is still pending.
     pub fn is_overloaded(
@@ -97,8 +97,11 @@ impl Backlog {
         // The last of the room is left to followers, offset commits and retention, and as much again to modest writers.
         let reserves = if is_modest { 1 } else { 2 };
         let reserved = (reserves * reserve(core)) as usize;
+        let reserved_in_file = (reserves * core.config.journal.file_bytes / 16) as usize;
         self.check_room(core, checkpoint, len as u64, reserves) == Err(AppendRefused::Overloaded)
-            || core.journal.as_ref().is_some_and(|journal| journal.is_overloaded(len + reserved))
+            || core.journal.as_ref().is_some_and(|journal| {
+                journal.is_overloaded(len + reserved) || journal.outruns_files(len + reserved_in_file)
+            })
     }
 
     /// Returns how long producers should wait before their next request.

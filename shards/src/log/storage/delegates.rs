@@ -154,7 +154,7 @@ impl Storage {
     }
 
     /// Whether an append of `len` bytes must wait for the disk to catch up. Any of these makes the append wait:
-    /// - Too many bytes in the journal are not flushed yet.
+    /// - Too many bytes in the journal are not flushed yet, or wait for a new file.
     /// - Too many bytes are not yet written to segments. This case also switches segment writes to full speed.
     /// - The journal has reached its size limit, or a required checkpoint is still pending.
     pub(crate) fn is_overloaded(&mut self, len: usize, is_modest: bool) -> bool {

@@ -402,7 +402,7 @@ fn journal_without_a_durable_chunk_resumes_where_its_incarnation_began() {
 #[test]
 fn file_that_has_another_name_is_removed_and_not_written_again() {
     let mut rig = recycled();
-    (0..14).for_each(|_| _ = rig.sync(5000));
+    while rig.append(5000, Urgency::Sync).is_ok() {}
     rig.poll();
     while !rig.doing().contains("recycle") {
         rig.complete(0);
@@ -415,6 +415,7 @@ fn file_that_has_another_name_is_removed_and_not_written_again() {
     rig.poll();
     let removal = &rig.disk.in_flight[rig.index_of("remove")].0;
     assert!(matches!(removal, DiskOp::Remove { file, .. } if *file == name(from.0)), "{removal:?}");
+    rig.run();
     fill(&mut rig, 14);
     assert_eq!(rig.flushed, rig.log.len());
 }

@@ -1,5 +1,7 @@
 //! Tests of the journal after recovery: write placement, group commit, file rollover, backpressure and shutdown.
 
+use std::ops::RangeInclusive;
+
 use super::super::*;
 use super::rig::*;
 
@@ -291,7 +293,13 @@ fn chunks_without_room_are_written_again_and_nothing_is_appended_before() {
 
 #[test]
 fn late_file_is_waited_for_in_memory_up_to_a_bound() {
-    let mut rig = Rig::new(JournalConfig { backlog_bytes_max: 64 * 1024, ..config() });
+    let file_bytes = config().file_bytes;
+    wait_for_late_file(12 * 1024, 12 * 1024..=24 * 1024);
+    wait_for_late_file(1 << 20, file_bytes / 3..=file_bytes);
+}
+
+fn wait_for_late_file(backlog_bytes_max: usize, waiting_bytes: RangeInclusive<u64>) {
+    let mut rig = Rig::new(JournalConfig { backlog_bytes_max, ..config() });
     rig.run();
     // All operations complete except the preparation of the next file.
     let refused = loop {
@@ -305,8 +313,7 @@ fn late_file_is_waited_for_in_memory_up_to_a_bound() {
         }
     };
     assert_eq!(refused, AppendRefused::Overloaded);
-    assert!(rig.journal.stats().unflushed_bytes <= 2 * 64 * 1024);
-    assert!(rig.journal.stats().unflushed_bytes > 64 * 1024);
+    assert!(waiting_bytes.contains(&rig.journal.stats().unflushed_bytes), "{:?}", rig.journal.stats());
     assert_eq!(rig.doing(), "prepare");
     rig.run();
     assert_eq!(rig.flushed, rig.log.len());

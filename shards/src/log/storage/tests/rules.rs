@@ -47,7 +47,7 @@ fn stop_at_each_operation_of_a_recovery_ends_it_and_leaves_everything_for_the_ne
     for steps in 0.. {
         let mut rig = Rig::started(steps);
         for i in 0..60 {
-            rig.append(i % 3, 3000, Urgency::Sync).unwrap();
+            rig.append(i % 3, 2200, Urgency::Sync).unwrap();
         }
         rig.settle();
         rig.crash(true);

@@ -545,6 +545,36 @@ fn a_deletion_whose_file_could_not_be_made_gets_the_reserve() {
 }
 
 #[test]
+fn a_burst_takes_no_more_missing_files_than_the_reserve_makes_up_for() {
+    for kib in [1, 5, 20] {
+        let mut node = Node::new(0, true);
+        node.take_free_space();
+        let batch = BatchBuilder::new().record(1, None, Some(&vec![7; kib * 1024])).build();
+        while node.rig.append_batch(0, &batch, Urgency::Sync).is_ok() {}
+        node.rig.drop_log(0);
+        node.idle(5);
+        assert!(node.rig.flushed >= node.rig.last_chunk(), "batches of {kib} KiB");
+        assert!(node.rig.storage.removals.unjournaled_drops().is_empty(), "batches of {kib} KiB");
+    }
+}
+
+#[test]
+fn bulk_leaves_room_for_modest_writers_in_a_file_that_is_late() {
+    let mut rig = Rig::with(StorageConfig { unmoved_bytes_max: 64 << 20, ..small_config() }, 0);
+    rig.recover();
+    let batch = BatchBuilder::new().record(1, None, Some(&[7; 1100])).build();
+    for is_modest in [false, true] {
+        assert!(!rig.storage.is_overloaded(batch.len(), is_modest));
+        while !rig.storage.is_overloaded(batch.len(), is_modest) {
+            rig.append_batch(0, &batch, Urgency::Sync).unwrap();
+        }
+        assert!(rig.storage.core.journal.as_ref().unwrap().waits_for_file());
+    }
+    rig.settle();
+    assert!(!rig.storage.is_overloaded(batch.len(), false));
+}
+
+#[test]
 fn under_a_hidden_quota_the_reserve_returns_before_the_producers_unless_it_cannot_be_made() {
     for has_failed in [false, true] {
         let mut node = Node::new(0, true);
