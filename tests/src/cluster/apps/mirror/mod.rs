@@ -35,6 +35,9 @@ use crate::net::{index_of, node_id};
 const MIRROR: &str = "old";
 /// A group that reads at the source, one that has moved early, and one whose offset lies beyond the end.
 const GROUPS: [&str; 3] = ["stays", "moved", "beyond"];
+/// These differ, or a write after a promotion would let compaction remove the copied record that is still to be checked.
+const SOURCE_KEY: &[u8] = b"written far";
+const LOCAL_KEY: &[u8] = b"another key";
 
 pub struct MirrorLoad {
     env: Rc<TaskEnv>,
@@ -282,7 +285,10 @@ impl MirrorLoad {
                 }
                 _ => {
                     let answer = env
-                        .ask_leader(id, env.pick(&[append(self.batch(None)), delete_before(Offset::ZERO)]))
+                        .ask_leader(
+                            id,
+                            env.pick(&[append(self.batch(LOCAL_KEY, None)), delete_before(Offset::ZERO)]),
+                        )
                         .await;
                     let is_taken = matches!(answer, Answer::Appended(Ok(_)) | Answer::Deleted(Ok(_)));
                     env.check(!(is_taken && env.image().mirrors.is_read_only(id.topic)), "read-only", || {
@@ -294,9 +300,9 @@ impl MirrorLoad {
         }
     }
 
-    fn batch(&self, producer: Option<ProducerId>) -> Bytes {
+    fn batch(&self, key: &[u8], producer: Option<ProducerId>) -> Bytes {
         let mut batch = BatchWriter::default();
-        batch.push(self.env.wall_ms(), Some(b"another key"), Some(b""), &[]);
+        batch.push(self.env.wall_ms(), Some(key), Some(b""), &[]);
         batch.finish(
             Attributes::default(),
             producer.map(|id| BatchProducer { id, epoch: ProducerEpoch(0), base_sequence: Sequence(0) }),

@@ -8,7 +8,7 @@ use highwater_shards::ids::{Offset, ProducerId};
 use highwater_shards::mail::Answer;
 
 use super::source::{EVENTS, SourceLog, TABLE, TOPICS};
-use super::{GROUPS, MIRROR, MirrorLoad};
+use super::{GROUPS, LOCAL_KEY, MIRROR, MirrorLoad, SOURCE_KEY};
 use crate::cluster::apps::topics::append;
 
 impl MirrorLoad {
@@ -26,7 +26,7 @@ impl MirrorLoad {
             let theirs = source.topic(topic);
             theirs.is_still = !accepts_loss;
             // Kafka hands out ids from 0 on, as the metadata does.
-            theirs.logs[0].append(&self.batch(Some(ProducerId(producer.0 % (1 << 40)))));
+            theirs.logs[0].append(&self.batch(SOURCE_KEY, Some(ProducerId(producer.0 % (1 << 40)))));
             Vec::from_iter(theirs.logs.iter().map(SourceLog::end))
         };
         let offset = (topic == EVENTS).then(|| self.consume());
@@ -86,7 +86,7 @@ impl MirrorLoad {
                 format!("a group goes on at {found}, and was at {offset}")
             });
         }
-        let (batch, end) = (self.batch(Some(producer)), env.image().mirrors.partition(ids[0]).end);
+        let (batch, end) = (self.batch(LOCAL_KEY, Some(producer)), env.image().mirrors.partition(ids[0]).end);
         let written = env.eventually(async || match env.ask_leader(ids[0], append(batch.clone())).await {
             Answer::Appended(Ok(at)) => Ok(at.base_offset),
             other => Err(format!("the promoted {topic} answers {other:?}")),
@@ -107,7 +107,7 @@ impl MirrorLoad {
             env.counts().copies_restarted +=
                 u64::from(env.image().mirrors.partition(first).floor > Offset::ZERO);
         }
-        self.source.borrow_mut().topic(EVENTS).logs[0].append(&self.batch(None));
+        self.source.borrow_mut().topic(EVENTS).logs[0].append(&self.batch(SOURCE_KEY, None));
         let is_stranded = || matches!(self.state(EVENTS), CopyState::Stranded(_));
         env.eventually(async || {
             is_stranded()
