@@ -192,8 +192,17 @@ impl<C> GroupQueue<C> {
     }
 
     /// Notes that a worker wants records.
-    pub fn on_ask(&mut self, cx: QueueContext) {
+    fn on_ask(&mut self, cx: QueueContext) {
+        self.has_released_cache = false;
         self.stall.on_ask(cx.now, self.workers.are_waiting());
+    }
+
+    /// Notes that a worker wants records, and returns whether there is one for it.
+    pub fn on_take(&mut self, cx: QueueContext) -> bool {
+        self.on_ask(cx);
+        self.window.follow_clock(cx, &self.spec.settings);
+        while self.window.skip_uncached() {}
+        self.can_deliver()
     }
 
     /// Ends all watches, and gives up the answers to all operations.
@@ -210,7 +219,7 @@ impl<C> GroupQueue<C> {
         self.letters.forget();
     }
 
-    pub fn can_deliver(&self) -> bool {
+    fn can_deliver(&self) -> bool {
         self.window.ready.first().is_some_and(|offset| self.window.cache.has(*offset))
     }
 
@@ -224,7 +233,6 @@ impl<C> GroupQueue<C> {
 
     /// The worker cannot use records below `from` in this response.
     pub fn take(&mut self, cx: QueueContext, worker: u64, want: TakeLimits, from: u64) -> Bytes {
-        self.has_released_cache &= want.records == 0;
         let Self { window, reader, spec: QueueSpec { settings, .. }, .. } = self;
         window.follow_clock(cx, settings);
         let supply = window.ready.len() + reader.log.end.saturating_sub(window.state.next) as usize;
@@ -290,7 +298,6 @@ impl<C> GroupQueue<C> {
         out: &mut QueueOutputs<C>,
     ) {
         let until = cx.now + WATCH_TIMEOUT_MAX.min(Duration::from_millis(wait_ms.into()));
-        self.has_released_cache = false;
         self.on_ask(cx);
         let earlier = self.workers.watch(cx.now, worker, until, caller);
         out.extend(earlier.map(|caller| Output::Respond(caller, QueueReply::Done.encode())));

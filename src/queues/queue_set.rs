@@ -288,18 +288,15 @@ impl<C> QueueSet<C> {
         let lease = self.ledger.lease_left(cx.now);
         let from = if let QueueRequest::TakeFrom(_, from) = verb { from } else { 0 };
         // A worker that gets records has the queue driven then.
-        let is_served = matches!(verb, QueueRequest::Take(want) | QueueRequest::TakeFrom(want, _) if want.records > 0 && queue.can_deliver());
+        let is_served = matches!(verb, QueueRequest::Take(want) | QueueRequest::TakeFrom(want, _) if want.records > 0 && queue.on_take(cx));
         self.needs_drive.extend((!is_served).then_some(number));
         let then = match verb {
             QueueRequest::Take(want) | QueueRequest::TakeFrom(want, _) => {
                 let take = TakeRequest { queue: number, worker, want, from };
-                if want.records > 0 {
-                    queue.on_ask(cx);
-                }
                 if !is_served {
-                    return self
-                        .outputs
-                        .push_back(Output::Respond(caller, queue.take(cx, worker, want, from)));
+                    // Only `on_log_start` hands out records, once the lease and the log's start are checked.
+                    let reply = queue.take(cx, worker, TakeLimits { records: 0, ..want }, from);
+                    return self.outputs.push_back(Output::Respond(caller, reply));
                 }
                 if !lease.is_zero() {
                     self.needs_lease_renewal |= lease < LEASE / 2;

@@ -333,3 +333,18 @@ fn a_queue_that_cannot_be_opened_says_why() {
     let status = rig.ask(0, QueueRequest::Describe).into_status().unwrap();
     assert!(!status.is_served() && status.problem.unwrap().contains("its ledger fails"));
 }
+
+#[test]
+fn a_deleted_record_is_not_delivered_by_the_take_that_makes_it_ready() {
+    for is_deleted in [false, true] {
+        let mut rig = rig(&[TIMED], 0);
+        let due_ms = rig.wall_ms() + 400;
+        rig.produce([(None, Some(due_ms))]);
+        assert_eq!(work(&mut rig, SECOND / 10), []);
+        rig.records.1 = u64::from(is_deleted);
+        set_timed(&mut rig, false);
+        let want = TakeLimits { records: 1, bytes: u32::MAX, has_company: false };
+        let QueueReply::Taken { acquired, .. } = rig.call(1, QueueRequest::Take(want)) else { panic!() };
+        assert_eq!(acquired.is_empty(), is_deleted);
+    }
+}
