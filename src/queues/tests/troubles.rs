@@ -335,16 +335,21 @@ fn a_queue_that_cannot_be_opened_says_why() {
 }
 
 #[test]
-fn a_deleted_record_is_not_delivered_by_the_take_that_makes_it_ready() {
+fn a_take_that_passes_over_an_uncached_record_gets_no_deleted_one() {
     for is_deleted in [false, true] {
-        let mut rig = rig(&[TIMED], 0);
-        let due_ms = rig.wall_ms() + 400;
-        rig.produce([(None, Some(due_ms))]);
-        assert_eq!(work(&mut rig, SECOND / 10), []);
-        rig.records.1 = u64::from(is_deleted);
-        set_timed(&mut rig, false);
+        let mut rig = rig(&[(BACKOFF, "2000")], 0);
+        // Only the small record is kept in memory while both wait.
+        for (offset, bytes) in [(0, 20_000), (1, 1)] {
+            rig.records.append_value(&vec![0; bytes]);
+            assert_eq!(rig.take(1, 1), [run(offset, offset, 1)]);
+            settle(&mut rig, 1, offset, offset, AcknowledgeType::Release);
+        }
+        assert_eq!(work(&mut rig, SECOND * 195 / 100), []);
+        rig.ask(1, QueueRequest::Leave);
+        rig.run(SECOND / 16);
+        rig.records.1 = if is_deleted { 2 } else { 0 };
         let want = TakeLimits { records: 1, bytes: u32::MAX, has_company: false };
         let QueueReply::Taken { acquired, .. } = rig.call(1, QueueRequest::Take(want)) else { panic!() };
-        assert_eq!(acquired.is_empty(), is_deleted);
+        assert_eq!(acquired, Vec::from_iter((!is_deleted).then_some(run(1, 1, 2))));
     }
 }
