@@ -159,6 +159,24 @@ fn a_node_starts_without_a_free_byte_and_deleting_a_topic_makes_room() {
     delete_on_a_full_disk(Home::new("brimful").small_journal(), &[("segment.bytes", "4194304")]);
 }
 
+/// The database of a young node has no free page, so it has to grow for the deletion.
+#[test]
+fn a_running_node_deletes_a_topic_without_a_free_byte() {
+    let home = Home::new("brimful-running").small_journal();
+    let Some(disk) = small_disk(&home, 200 << 20) else { return };
+    let home = home.data_in(&disk.folder);
+    let node = home.start();
+    let mut conn = Conn::open(node.client).unwrap();
+    conn.create_topic("t", 1, &[]);
+    assert_eq!(produce(&mut conn, 0).unwrap(), (NONE, 0));
+    disk.fill("ballast");
+    let request = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("t")]);
+    assert_eq!(conn.call(4, &request.with_timeout_ms(20_000)).unwrap().responses[0].error_code, NONE);
+    assert!(home.data.join("reserve").exists(), "one file stays for the next start");
+    node.kill();
+    disk.unmount();
+}
+
 /// Checks that deleting a topic frees disk space even if its segments are journal files that the partition took over
 /// ("adopted"). The journal keeps using such a file until a checkpoint.
 #[test]

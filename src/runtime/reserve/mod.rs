@@ -1,11 +1,11 @@
 //! Files in the data directory that reserve disk space, so that a node can start and delete topics on a full disk.
 //!
 //! Only a running node can delete topics to free space, so startup must succeed on a full disk. Startup writes little,
-//! but the metadata databases may have to grow. The node therefore creates a reserve file, if enough space is free. If a
-//! later start finds the disk full, it deletes the file to make room.
+//! but the metadata databases may have to grow, as they may for a deletion. The node therefore creates reserve
+//! files, if enough space is free. Each start on a full disk releases one, and so does a running node whose metadata meets
+//! the full disk.
 //!
-//! A file system that copies on write needs room for every write, even to a preallocated database. There the reserve has
-//! several files: each start releases one, and so does a running node whose metadata meets the full disk.
+//! A file system that copies on write needs room for every write, even to a preallocated database, so it gets more files.
 //!
 //! A trial decides whether the disk is full, since its free space shows neither a quota nor a lack of inodes.
 //!
@@ -150,7 +150,7 @@ struct ReserveFiles {
 impl ReserveFiles {
     fn new(folder: &Path, file_system: u32) -> Self {
         let copies_on_write = matches!(file_system, ZFS | BTRFS | BCACHEFS);
-        let names = &NAMES[..if copies_on_write { NAMES.len() } else { 1 }];
+        let names = &NAMES[..if copies_on_write { NAMES.len() } else { 2 }];
         let paths = names.iter().map(|name| folder.join(name)).collect();
         Self { folder: folder.into(), paths, needs_refill: false.into() }
     }
@@ -311,9 +311,9 @@ mod tests {
         let files = reserve("start", 0);
         files.on_start(2 * BYTES).unwrap();
         assert_eq!(held(&files), 0, "the last space is not taken");
-        for free in [4 * BYTES, 2 * BYTES, u64::MAX] {
+        for (free, expected) in [(4 * BYTES, 1), (2 * BYTES, 1), (u64::MAX, 2)] {
             files.on_start(free).unwrap();
-            assert_eq!(held(&files), 1);
+            assert_eq!(held(&files), expected);
         }
         // The second is what `fallocate` leaves on ZFS.
         for len in [3, BYTES] {
@@ -321,9 +321,9 @@ mod tests {
             files.on_start(u64::MAX).unwrap();
             assert!(fs::metadata(&files.paths[0]).unwrap().blocks() * 512 >= BYTES);
         }
-        for _ in 0..2 {
+        for expected in [1, 0, 0] {
             files.on_start(0).unwrap();
-            assert_eq!(held(&files), 0);
+            assert_eq!(held(&files), expected);
         }
         fs::remove_dir_all(&files.folder).unwrap();
     }
