@@ -22,7 +22,7 @@ patches() {
 planted() {
   case $1 in
     storage) set -- log raft regions damage forgetting aimed space ;;
-    replication) set -- small cluster quorum users metadata balancing ;;
+    replication) set -- small cluster ownlog quorum users metadata balancing ;;
     clients) set -- producers groups transactions handles ;;
     applications) set -- services queues bucket mirror ;;
   esac
