@@ -271,14 +271,9 @@ impl<W: World> Follower<W> {
     async fn begin(&self) -> Result<(), Trouble> {
         let log = self.step(CopyStep::Confirm(CopyPhase::Copying)).await?;
         let last = if log.is_empty() { None } else { self.fingerprint(Offset(log.end.0 - 1)).await? };
-        let (known, image) = (self.source.layout(), self.node.world.image());
+        let image = self.node.world.image();
         let copy = image.mirrors.topics.get(&self.id.topic);
-        // Another node may have begun the copy from a newer layout, so only a fresh one can fail it.
-        let differs = |(copy, topic)| history::check_topic(copy, topic).is_err();
-        let layout = match copy.zip(known.topic(&self.topic).ok()).is_some_and(differs) {
-            true => self.source.refresh(&self.node.world).await?,
-            false => known,
-        };
+        let layout = self.source.layout_to_judge(&self.node.world, &self.topic, copy).await?;
         let mut state = self.state.borrow_mut();
         (state.start, state.committed, state.next, state.last, state.goal) =
             (log.start, log.end, log.end, last, None);

@@ -6,10 +6,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use highwater_kafka::messages::metadata::{MetadataRequest, MetadataResponse};
+use highwater_metadata::mirrors::TopicCopy;
 use highwater_metadata::topic_config::shorten;
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex, TopicId};
 
 use crate::codes::check;
+use crate::history::check_topic;
 use crate::offsets::Place;
 use crate::{Peer, Result, World};
 
@@ -118,6 +120,20 @@ impl Source {
         Rc::clone(&self.layout.borrow())
     }
 
+    /// Another node may have begun `copy` from a newer layout than the known one, so only a fresh one may speak against it.
+    pub async fn layout_to_judge(
+        &self,
+        world: &impl World,
+        topic: &str,
+        copy: Option<&TopicCopy>,
+    ) -> Result<Rc<Layout>> {
+        let known = self.layout();
+        match copy.zip(known.topics.get(topic)) {
+            Some((copy, source)) if check_topic(copy, source).is_err() => self.refresh(world).await,
+            _ => Ok(known),
+        }
+    }
+
     pub async fn refresh(&self, world: &impl World) -> Result<Rc<Layout>> {
         self.is_stale.set(false);
         // The file may name only a broker that has died, and the known ones may all have moved.
@@ -150,5 +166,74 @@ impl Source {
         answer
             .and_then(|answer| Layout::of(&self.name, peer, answer))
             .inspect_err(|_| self.failures.set(failures + 1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+    use futures_util::future::LocalBoxFuture;
+    use highwater_kafka::api::Call;
+    use highwater_metadata::image::Image;
+    use highwater_metadata::mirrors::CopyState;
+    use highwater_metadata::request::{Reply, Request};
+    use highwater_shards::ids::PartitionId;
+    use highwater_shards::mail::{Answer, Op};
+    use highwater_shards::time::Instant;
+
+    use super::*;
+    use crate::{CallError, Called};
+
+    struct SourceIsAway;
+
+    impl World for SourceIsAway {
+        async fn call<C: Call>(&self, _: &Peer, _: RangeInclusive<i16>, _: C) -> Called<C::Response> {
+            Err(CallError::Failed("away".into()))
+        }
+
+        fn now(&self) -> Instant {
+            unreachable!()
+        }
+
+        fn wall_ms(&self) -> i64 {
+            unreachable!()
+        }
+
+        fn spawn(&self, _: LocalBoxFuture<'static, ()>) {
+            unreachable!()
+        }
+
+        async fn sleep(&self, _: Duration) {
+            unreachable!()
+        }
+
+        fn image(&self) -> Arc<Image> {
+            unreachable!()
+        }
+
+        async fn request(&self, _: Request) -> Option<Reply> {
+            unreachable!()
+        }
+
+        async fn run(&self, _: PartitionId, _: Op) -> Answer {
+            unreachable!()
+        }
+    }
+
+    #[test]
+    fn a_known_layout_is_taken_only_if_it_agrees_with_the_copy() {
+        let source = Source::new("old", None);
+        let topic =
+            SourceTopic { id: TopicId(1), leaders: vec![], highest_epoch: LeaderEpoch(5), replicas: 1 };
+        Rc::get_mut(&mut source.layout.borrow_mut()).unwrap().topics.insert("t".into(), topic);
+        for (id, first_epoch, error) in [(1, 6, None), (2, 6, Some("away")), (1, 5, Some("away"))] {
+            let (source_id, first_epoch) = (TopicId(id), LeaderEpoch(first_epoch));
+            let copy = TopicCopy { mirror: None, source_id, first_epoch, state: CopyState::Copying };
+            let layout = source.layout_to_judge(&SourceIsAway, "t", Some(&copy)).now_or_never().unwrap();
+            assert_eq!(layout.err().as_deref(), error, "{copy:?}");
+        }
     }
 }

@@ -186,11 +186,12 @@ async fn compare<W: World>(
 ) -> Result<Vec<String>> {
     let (node, mut end) = (&*mirror.node, None);
     let mut attempt = async || -> Result<Vec<String>> {
-        let (image, layout) = (node.world.image(), mirror.source.layout());
+        let image = node.world.image();
         let (Some(topic), Some(copy)) = (image.topic_by_id(topic.id), image.mirrors.topics.get(&topic.id))
         else {
             return Err(format!("topic '{}' is deleted here", topic.name));
         };
+        let layout = mirror.source.layout_to_judge(&node.world, &topic.name, Some(copy)).await?;
         if let Err(difference) = check_topic(copy, layout.topic(&topic.name)?) {
             return Ok(vec![format!("{}: {difference}", topic.name)]);
         }
