@@ -123,11 +123,16 @@ class Cluster:
             if is_leader(self.topic("describe", name)[0]["partitions"][0]["leader"]):
                 return name
 
+    def end_of(self, topic: str) -> int:
+        return int(self.topic("describe", topic)[0]["partitions"][0]["end_offset"])
+
     def produce(self, topic: str, ask: int, fault: Callable[[], object]) -> Any:
         command = [self.options.bench, "produce", "-b", self.address(ask, 0), "-t", topic, "--json", "--no-files"]
         command += ["-s", "200", "-r", "1000", "-w", "256", "-d", f"{self.options.seconds}s", "--warmup", "200ms"]
+        before = self.end_of(topic)
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as producer:
-            time.sleep(0.5)
+            # The waits of the warm-up's 200 records are not counted, so the fault must come after them.
+            wait_for("the end of the warm-up", lambda: self.end_of(topic) >= before + 300)
             fault()
             return json.loads(producer.communicate()[0])["latency"]
 
