@@ -156,7 +156,7 @@ def cell(samples: Sequence[Sample], figures: Sequence[str]) -> str:
     for figure in figures:
         if found := values(samples, figure):
             name = "at least" if any(values(samples, "at least")) else "" if figure == "rate" else figure
-            spread = f"({amount(figure, min(found))} to {amount(figure, max(found))})" if len(found) > 1 else ""
+            spread = f"({amount(figure, min(found))} to {amount(figure, max(found))})" if min(found) < max(found) else ""
             lines.append(f"{name} {amount(figure, median(samples, figure))} {spread}".strip())
     if (compiler := max(values(samples, "compiler"), default=0)) >= COMPILER_CORES_MAX:
         lines.append(f"*JIT not settled: {amount('compiler', compiler)} of a core*")
@@ -193,7 +193,9 @@ def compared(results: Results, rows: Sequence[Row], other: str) -> str:
 
 
 def costs(results: Results) -> str:
+    """Leaves out the rates and latencies that the table of three replicas has."""
     lines = []
+    compared_loads = {(row.section, row.load) for row in replica_rows()}
     for broker, suffix in ((OURS, ""), (BASELINE, " (the baseline)"), (KAFKA, f" ({NAMES[KAFKA]}, without TLS)")):
         single = median(COST_ROWS[0].samples(results, broker), "cost")
         for row in COST_ROWS:
@@ -202,6 +204,8 @@ def costs(results: Results) -> str:
                 # Kafka's writes may still wait in the page cache when a run ends.
                 figures = [median(own, name) if (broker, name) != (KAFKA, "amplification") else None for name in row.figures]
                 rate, p99, seconds, amplification = map(amount, row.figures, figures)
+                if (row.section, row.load) in compared_loads:
+                    rate = p99 = ""
                 times = f"**{number(cost / single, 2)}**" if cost and single else ""
                 lines.append([row.label + suffix, rate, p99, seconds, times, amount("cost", floor if broker == OURS else None), amplification])
     return table(["replicas", "records", "p99", "processor seconds a GB", "times one replica", "the floor's seconds", "bytes on the device for one"], lines)
