@@ -35,6 +35,8 @@ mod shares;
 mod source;
 pub mod status;
 mod switch;
+#[cfg(test)]
+mod tests;
 mod throttle;
 mod topics;
 mod verify;

@@ -1,7 +1,7 @@
 //! A mirror's source: its brokers, topics and leaders, as it has last told them.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -17,6 +17,13 @@ use crate::{Peer, Result, World};
 
 /// Each broker takes a fetcher.
 const BROKERS_MAX: usize = 1000;
+
+async fn metadata(world: &impl World, peer: &Peer) -> Result<MetadataResponse> {
+    let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
+    let answer = world.call(peer, 7..=12, request).await?;
+    check(answer.error_code).map_err(|why| format!("the source refuses Metadata: {why}"))?;
+    Ok(answer)
+}
 
 pub struct SourceTopic {
     pub id: TopicId,
@@ -47,7 +54,6 @@ impl Layout {
     }
 
     fn of(mirror: &Arc<str>, informant: Peer, answer: MetadataResponse) -> Result<Self> {
-        check(answer.error_code).map_err(|why| format!("the source refuses Metadata: {why}"))?;
         if !(1..=BROKERS_MAX).contains(&answer.brokers.len()) {
             return Err(format!("the source names {} brokers", answer.brokers.len()));
         }
@@ -82,6 +88,14 @@ impl Layout {
             brokers,
             topics,
         })
+    }
+
+    /// Returns the topics that still have the same ids. Other requests name a topic, so their answers are known to be about
+    /// this layout's topic only once a later call of this has returned it.
+    pub async fn lasting_topics(&self, world: &impl World) -> Result<BTreeSet<Arc<str>>> {
+        let topics = metadata(world, &self.informant).await?.topics.into_iter();
+        let is_same = |name: &str, id| self.topics.get(name).is_some_and(|known| known.id == id);
+        Ok(topics.filter_map(|topic| topic.name.filter(|name| is_same(name, topic.topic_id))).collect())
     }
 
     pub fn topic(&self, name: &str) -> Result<&SourceTopic> {
@@ -159,81 +173,10 @@ impl Source {
         let (known, failures) = (self.layout(), self.failures.get());
         let broker = (failures / 2).checked_rem(known.brokers.len()).filter(|_| failures % 2 == 1);
         let bootstrap = Peer::Source { mirror: Arc::clone(&self.name), address: None };
-        let request =
-            MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
         let peer = broker.map_or(bootstrap, |at| known.brokers[at].clone());
-        let answer = world.call(&peer, 7..=12, request).await.map_err(String::from);
+        let answer = metadata(world, &peer).await;
         answer
             .and_then(|answer| Layout::of(&self.name, peer, answer))
             .inspect_err(|_| self.failures.set(failures + 1))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::ops::RangeInclusive;
-    use std::time::Duration;
-
-    use futures_util::FutureExt;
-    use futures_util::future::LocalBoxFuture;
-    use highwater_kafka::api::Call;
-    use highwater_metadata::image::Image;
-    use highwater_metadata::mirrors::CopyState;
-    use highwater_metadata::request::{Reply, Request};
-    use highwater_shards::ids::PartitionId;
-    use highwater_shards::mail::{Answer, Op};
-    use highwater_shards::time::Instant;
-
-    use super::*;
-    use crate::{CallError, Called};
-
-    struct SourceIsAway;
-
-    impl World for SourceIsAway {
-        async fn call<C: Call>(&self, _: &Peer, _: RangeInclusive<i16>, _: C) -> Called<C::Response> {
-            Err(CallError::Failed("away".into()))
-        }
-
-        fn now(&self) -> Instant {
-            unreachable!()
-        }
-
-        fn wall_ms(&self) -> i64 {
-            unreachable!()
-        }
-
-        fn spawn(&self, _: LocalBoxFuture<'static, ()>) {
-            unreachable!()
-        }
-
-        async fn sleep(&self, _: Duration) {
-            unreachable!()
-        }
-
-        fn image(&self) -> Arc<Image> {
-            unreachable!()
-        }
-
-        async fn request(&self, _: Request) -> Option<Reply> {
-            unreachable!()
-        }
-
-        async fn run(&self, _: PartitionId, _: Op) -> Answer {
-            unreachable!()
-        }
-    }
-
-    #[test]
-    fn a_known_layout_is_taken_only_if_it_agrees_with_the_copy() {
-        let source = Source::new("old", None);
-        let topic =
-            SourceTopic { id: TopicId(1), leaders: vec![], highest_epoch: LeaderEpoch(5), replicas: 1 };
-        Rc::get_mut(&mut source.layout.borrow_mut()).unwrap().topics.insert("t".into(), topic);
-        for (id, first_epoch, error) in [(1, 6, None), (2, 6, Some("away")), (1, 5, Some("away"))] {
-            let (source_id, first_epoch) = (TopicId(id), LeaderEpoch(first_epoch));
-            let copy = TopicCopy { mirror: None, source_id, first_epoch, state: CopyState::Copying };
-            let layout = source.layout_to_judge(&SourceIsAway, "t", Some(&copy)).now_or_never().unwrap();
-            assert_eq!(layout.err().as_deref(), error, "{copy:?}");
-        }
     }
 }

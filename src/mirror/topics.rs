@@ -1,5 +1,6 @@
 //! Follows the source's topics, their partitions and their settings, and watches those that are promoted.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -91,15 +92,32 @@ pub async fn align<W: World>(
         });
         let request = DescribeConfigsRequest { resources: resources.collect(), ..Default::default() };
         let answer = node.world.call(&layout.informant, 1..=4, request).await?;
-        let each = some.iter().map(async |(name, source)| {
-            let described = answer.results.iter().find(|result| result.resource_name == ***name);
+        let mut plans = Vec::from_iter(some.iter().map(|&(name, source)| {
+            let described = answer.results.iter().find(|result| result.resource_name == **name);
             let settings = settings(described, node.settings.batch_bytes_max);
-            let aligned = match (settings, following(spec, &image, name, source)) {
-                (Ok(settings), Some(topic)) => update(node, topic, source, settings).await,
-                (Ok(settings), None) => create(node, spec, name, source, settings).await,
+            let plan = match (settings, following(spec, &image, name, source)) {
+                (Ok(settings), Some(topic)) => Ok(updates(topic, source, settings)),
+                (Ok(settings), None) => creation(spec, name, source, settings).map(|request| vec![request]),
                 (Err(why), _) => Err(format!("the source does not tell its settings: {why}")),
             };
-            aligned.map_err(|why| format!("topic '{}' cannot follow the source: {why}", shorten(name)))
+            (name, plan)
+        }));
+        plans.retain(|(_, plan)| !plan.as_ref().is_ok_and(Vec::is_empty));
+        // The settings of a topic that was made again could compact or delete the last copy of the old one.
+        let lasting = match plans.iter().any(|(_, plan)| plan.is_ok()) {
+            true => layout.lasting_topics(&node.world).await?,
+            false => BTreeSet::new(),
+        };
+        let each = plans.into_iter().map(async |(name, plan)| {
+            let refusal = |why: String| format!("topic '{}' cannot follow the source: {why}", shorten(name));
+            let requests = plan.map_err(refusal)?;
+            if !lasting.contains(name) {
+                return Err(refusal("the source no longer lists it with the same id".into()));
+            }
+            for request in requests {
+                node.ask(request).await.map_err(refusal)?;
+            }
+            Ok(())
         });
         outcome = join_all(each).await.into_iter().fold(outcome, Result::and);
     }
@@ -148,13 +166,12 @@ pub fn first_epoch(source: &SourceTopic) -> Result<LeaderEpoch> {
     Ok(first_epoch)
 }
 
-async fn create<W: World>(
-    node: &Node<W>,
+fn creation(
     spec: &MirrorSpec,
     name: &str,
     source: &SourceTopic,
     settings: Vec<(String, String)>,
-) -> Result<()> {
+) -> Result<MirrorRequest> {
     let first_epoch = first_epoch(source)?;
     let (config, partitions) =
         (settings.into_iter().map(|(key, value)| (key, Some(value))).collect(), source.leaders.len() as u32);
@@ -173,33 +190,26 @@ async fn create<W: World>(
         first_epoch,
         state: CopyState::Copying,
     };
-    node.ask(MirrorRequest::Create(topic, copy)).await
+    Ok(MirrorRequest::Create(topic, copy))
 }
 
-async fn update<W: World>(
-    node: &Node<W>,
-    topic: &Topic,
-    source: &SourceTopic,
-    settings: Vec<(String, String)>,
-) -> Result<()> {
+fn updates(topic: &Topic, source: &SourceTopic, settings: Vec<(String, String)>) -> Vec<MirrorRequest> {
+    let mut requests = Vec::new();
     if source.leaders.len() > topic.partitions.len() {
         let more = MorePartitions {
             topic: topic.name.to_string(),
             total: source.leaders.len() as u32,
             assignment: Vec::new(),
         };
-        node.ask(MirrorRequest::Grow(more)).await?;
+        requests.push(MirrorRequest::Grow(more));
     }
     let changed = settings.into_iter().filter(|(key, value)| topic.config.get(key) != Some(value));
     let changes = Vec::from_iter(changed.map(|(key, value)| ConfigChange { key, op: ConfigOp::Set(value) }));
-    if changes.is_empty() {
-        return Ok(());
+    if !changes.is_empty() {
+        let resource = ConfigResource::Topic(topic.name.to_string());
+        requests.push(MirrorRequest::Configure(AlterConfig { resource, changes }));
     }
-    node.ask(MirrorRequest::Configure(AlterConfig {
-        resource: ConfigResource::Topic(topic.name.to_string()),
-        changes,
-    }))
-    .await
+    requests
 }
 
 /// Marks the promoted topics of which the source has more than was copied.
@@ -222,17 +232,23 @@ pub async fn find_stranded<W: World>(node: &Node<W>, spec: &MirrorSpec, layout: 
             places.push(place);
         }
     }
-    let (ends, mut last) = (bounds(&node.world, &places, Bound::HighWatermark).await, None);
+    let ends = bounds(&node.world, &places, Bound::HighWatermark).await;
+    let mut longer = Vec::new();
     for ((place, (topic, copied)), end) in places.iter().zip(ids).zip(&ends) {
-        if let Ok(end) = end
-            && *end > copied
-            && last.replace(topic) != Some(topic)
-        {
-            let why =
-                format!("the source has records of {place} from offset {copied} on, which were not copied");
-            node.propose(MirrorChange::Strand(topic, why.clone())).await?;
-            tracing::warn!(target: LOG, "mirror {}: {why}; look for a producer that has not moved", spec.name);
+        if end.as_ref().is_ok_and(|end| *end > copied) {
+            longer.push((topic, place, copied));
         }
+    }
+    longer.dedup_by_key(|(topic, ..)| *topic);
+    if !longer.is_empty() {
+        // The topic may have been made again, copied and promoted since the layout.
+        let lasting = layout.lasting_topics(&node.world).await?;
+        longer.retain(|(_, place, _)| lasting.contains(&place.topic));
+    }
+    for (topic, place, copied) in longer {
+        let why = format!("the source has records of {place} from offset {copied} on, which were not copied");
+        node.propose(MirrorChange::Strand(topic, why.clone())).await?;
+        tracing::warn!(target: LOG, "mirror {}: {why}; look for a producer that has not moved", spec.name);
     }
     ends.into_iter().try_for_each(|end| end.map(drop))
 }
