@@ -273,7 +273,7 @@ impl<W: World> Follower<W> {
         let last = if log.is_empty() { None } else { self.fingerprint(Offset(log.end.0 - 1)).await? };
         let image = self.node.world.image();
         let copy = image.mirrors.topics.get(&self.id.topic);
-        let layout = self.source.layout_to_judge(&self.node.world, &self.topic, copy).await?;
+        let layout = history::layout_to_judge(&self.node.world, &self.source, &self.topic, copy).await?;
         let mut state = self.state.borrow_mut();
         (state.start, state.committed, state.next, state.last, state.goal) =
             (log.start, log.end, log.end, last, None);

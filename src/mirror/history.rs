@@ -1,14 +1,16 @@
 //! Decides whether the source still has the history that a copy has. A copy is never truncated: it may be the last one.
 
+use std::rc::Rc;
+
 use bytes::Bytes;
 use highwater_metadata::mirrors::{PartitionCopy, TopicCopy};
 use highwater_shards::batch::{BatchHeader, OUTSIDE_CRC_BYTES, parse_header};
 use highwater_shards::ids::{LeaderEpoch, Offset, TopicId};
 use highwater_shards::mail::EpochEnd;
 
-use crate::Result;
 use crate::offsets::Place;
-use crate::source::SourceTopic;
+use crate::source::{Layout, Source, SourceTopic};
+use crate::{Result, World};
 
 pub fn is_same_topic(copy: &TopicCopy, source: &SourceTopic) -> bool {
     copy.source_id == source.id || [copy.source_id, source.id].contains(&TopicId::default())
@@ -25,6 +27,20 @@ pub fn check_topic(copy: &TopicCopy, source: &SourceTopic) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+/// Another node may have begun `copy` from a newer layout than the known one, so only a fresh one may speak against it.
+pub async fn layout_to_judge(
+    world: &impl World,
+    source: &Source,
+    topic: &str,
+    copy: Option<&TopicCopy>,
+) -> Result<Rc<Layout>> {
+    let known = source.layout();
+    match copy.zip(known.topics.get(topic)) {
+        Some((copy, theirs)) if check_topic(copy, theirs).is_err() => source.refresh(world).await,
+        _ => Ok(known),
+    }
 }
 
 /// Returns the source's leader epoch that has to reach the end of the copy.

@@ -6,12 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use highwater_kafka::messages::metadata::{MetadataRequest, MetadataResponse};
-use highwater_metadata::mirrors::TopicCopy;
 use highwater_metadata::topic_config::shorten;
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex, TopicId};
 
 use crate::codes::check;
-use crate::history::check_topic;
 use crate::offsets::Place;
 use crate::{Peer, Result, World};
 
@@ -132,20 +130,6 @@ impl Source {
     /// Is empty until the source has answered.
     pub fn layout(&self) -> Rc<Layout> {
         Rc::clone(&self.layout.borrow())
-    }
-
-    /// Another node may have begun `copy` from a newer layout than the known one, so only a fresh one may speak against it.
-    pub async fn layout_to_judge(
-        &self,
-        world: &impl World,
-        topic: &str,
-        copy: Option<&TopicCopy>,
-    ) -> Result<Rc<Layout>> {
-        let known = self.layout();
-        match copy.zip(known.topics.get(topic)) {
-            Some((copy, source)) if check_topic(copy, source).is_err() => self.refresh(world).await,
-            _ => Ok(known),
-        }
     }
 
     pub async fn refresh(&self, world: &impl World) -> Result<Rc<Layout>> {

@@ -130,7 +130,8 @@ fn node_with(copy: Option<TopicCopy>, source_id: TopicId) -> (Rc<Node<OneTopic>>
 fn only_a_fresh_layout_speaks_against_a_copy() {
     for id in [OLD, NEW] {
         let (node, source) = node_with(None, NEW);
-        let layout = done(source.layout_to_judge(&node.world, "t", Some(&copy(id, CopyState::Copying))));
+        let copy = copy(id, CopyState::Copying);
+        let layout = done(history::layout_to_judge(&node.world, &source, "t", Some(&copy)));
         assert_eq!(layout.unwrap().topics["t"].id, id);
     }
 }

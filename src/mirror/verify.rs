@@ -13,7 +13,7 @@ use highwater_shards::ids::{Offset, PartitionIndex, TopicId};
 use highwater_shards::time::Instant;
 
 use crate::compare::{Comparison, Cursor, DIFFERENCES_MAX};
-use crate::history::check_topic;
+use crate::history::{check_topic, layout_to_judge};
 use crate::leftovers::count;
 use crate::mirror::Mirror;
 use crate::offsets::{Bound, Place, bounds, indexes};
@@ -191,7 +191,7 @@ async fn compare<W: World>(
         else {
             return Err(format!("topic '{}' is deleted here", topic.name));
         };
-        let layout = mirror.source.layout_to_judge(&node.world, &topic.name, Some(copy)).await?;
+        let layout = layout_to_judge(&node.world, &mirror.source, &topic.name, Some(copy)).await?;
         if let Err(difference) = check_topic(copy, layout.topic(&topic.name)?) {
             return Ok(vec![format!("{}: {difference}", topic.name)]);
         }
