@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use highwater_kafka::messages::fetch::PartitionData;
 use highwater_shards::batch::{
     self, BatchError, BatchHeader, FILLER_OFFSETS_MAX, HEADER_BYTES, PREFIX_BYTES, RebuiltBatch,
 };
@@ -100,6 +101,26 @@ pub(crate) fn split(
         batches.push(Batch { header, base, end: base.plus(header.offsets()), bytes, is_mended });
     }
     Ok(batches)
+}
+
+/// One partition's part of an answer to Fetch.
+pub struct Served {
+    /// From the source's start to its high watermark.
+    pub log: Range<Offset>,
+    pub records: Bytes,
+    pub batches: Vec<Batch>,
+}
+
+impl Served {
+    pub(crate) fn of(place: &Place, data: PartitionData) -> Result<Self, Trouble> {
+        place.check(data.error_code)?;
+        let bounds = Offset::from_wire(data.log_start_offset).zip(Offset::from_wire(data.high_watermark));
+        let (start, end) = bounds
+            .filter(|(start, end)| start <= end)
+            .ok_or_else(|| format!("the source tells no offsets of {place}"))?;
+        let records = data.records.unwrap_or_default();
+        Ok(Self { log: start..end, batches: split(place, records.clone(), end)?, records })
+    }
 }
 
 /// What is to be appended.

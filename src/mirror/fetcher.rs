@@ -1,7 +1,7 @@
 //! Fetches from one broker of a source, for all partitions that it leads there and this node leads here.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +9,13 @@ use std::time::Duration;
 use highwater_kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use highwater_shards::ids::{PartitionId, TopicId};
 
+use crate::batches::Served;
 use crate::codes::check;
 use crate::follower::{Follower, Stage};
 use crate::history::{check_epoch_end, epoch_to_ask};
 use crate::offsets::{Bound, Place, bounds, epoch_ends};
 use crate::throttle::Throttle;
-use crate::{CallError, Node, Peer, ROOM_POLL, TICK, Trouble, World};
+use crate::{CallError, Node, Peer, ROOM_POLL, TICK, Trouble, World, topics};
 
 /// A partition that is ready meanwhile waits for the next fetch.
 const WAIT_MAX: Duration = Duration::from_millis(200);
@@ -108,6 +109,27 @@ async fn compare_histories<W: World>(world: &W, members: &[Member<W>]) {
     }
 }
 
+/// A copy's settings lag behind the source's. So a compacted copy takes records only if the broker that has served them
+/// says afterwards that it keeps no more of them than the copy does. One answer covers a whole backlog.
+async fn confirm_compaction<W: World>(world: &W, parts: &[(&Member<W>, Served)]) {
+    let image = world.image();
+    let unconfirmed = Vec::from_iter(parts.iter().filter_map(|(member, part)| {
+        let (state, copy) = (member.follower.state.borrow(), image.topic_by_id(member.follower.id.topic)?);
+        let is_new = part.batches.last()?.end > state.next.max(state.compactable_end);
+        (is_new && topics::is_compacted(copy, &image)).then_some((member, copy, part.log.end))
+    }));
+    let Some((first, ..)) = unconfirmed.first() else { return };
+    let names = BTreeSet::from_iter(unconfirmed.iter().map(|(_, copy, _)| &*copy.name));
+    let described = topics::describe(world, &first.place.leader, names, &topics::COMPACTION_SETTINGS).await;
+    for (member, copy, end) in unconfirmed {
+        member.handle(|| {
+            topics::check_compaction(described.as_ref().map_err(String::clone)?, copy, &image)?;
+            member.follower.state.borrow_mut().compactable_end = end;
+            Ok(())
+        });
+    }
+}
+
 /// Finds the partition whose next batch makes an answer too large, so that it holds up no other. Returns the bytes.
 async fn fetch_singly<W: World>(world: &W, members: &mut [Member<W>], bytes_max: usize) -> usize {
     let (mut bytes, share) = (0, (bytes_max / members.len()).max(1));
@@ -180,15 +202,20 @@ async fn fetch<W: World>(
             return Some(0);
         }
     };
+    let mut parts = Vec::new();
     for topic in answer.responses {
         let name =
             names.get(&topic.topic_id).filter(|_| topic.topic.is_empty()).map_or(&topic.topic, |name| name);
         for data in topic.partitions {
             bytes += data.records.as_ref().map_or(0, |records| records.len());
             if let Some(member) = asked.remove(&(Arc::clone(name), data.partition_index)) {
-                member.handle(|| member.follower.on_fetched(&member.place, data, asked_ms));
+                member.handle(|| Served::of(&member.place, data).map(|part| parts.push((member, part))));
             }
         }
+    }
+    confirm_compaction(world, &parts).await;
+    for (member, part) in parts {
+        member.handle(|| member.follower.on_fetched(&member.place, part, asked_ms));
     }
     // A Kafka answers with no partitions when a quota is used up.
     if answer.throttle_time_ms > 0 {

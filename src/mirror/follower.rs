@@ -10,14 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_kafka::messages::fetch::PartitionData;
 use highwater_metadata::mirrors::{CopyNote, MirrorChange, PartitionCopy, StoredAudit};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, TopicId};
 use highwater_shards::mail::copy::{CopyOp, CopyPhase, CopyStep};
 use highwater_shards::mail::{Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
 
-use crate::batches::{self, Appends, Batch};
+use crate::batches::{self, Appends, Batch, Served};
 use crate::doubt::AuditState;
 use crate::history::{self, Fingerprint};
 use crate::markers::{self, OpenTransactions};
@@ -60,6 +59,8 @@ pub struct FollowerState {
     last_read: Option<(Offset, Option<Fingerprint>)>,
     source_start: Offset,
     source_end: Option<Offset>,
+    /// In this attempt, the source has had the records before this offset, and settings that let them be compacted.
+    pub compactable_end: Offset,
     pub audit: AuditState,
     /// Whether the log, or a batch on its way there, may have an open transaction.
     may_have_open: bool,
@@ -86,7 +87,7 @@ impl FollowerState {
     }
 
     pub fn on_checked(&mut self, source_start: Offset) {
-        (self.stage, self.source_start) = (Stage::Fetching, source_start);
+        (self.stage, self.source_start, self.compactable_end) = (Stage::Fetching, source_start, Offset::ZERO);
         self.last.take_if(|_| source_start >= self.next);
     }
 
@@ -315,16 +316,10 @@ impl<W: World> Follower<W> {
     pub(crate) fn on_fetched(
         self: &Rc<Self>,
         place: &Place,
-        data: PartitionData,
+        served: Served,
         asked_ms: i64,
     ) -> Result<(), Trouble> {
-        place.check(data.error_code)?;
-        let bounds = Offset::from_wire(data.log_start_offset).zip(Offset::from_wire(data.high_watermark));
-        let (start, end) = bounds
-            .filter(|(start, end)| start <= end)
-            .ok_or_else(|| format!("the source tells no offsets of {place}"))?;
-        let records = data.records.unwrap_or_default();
-        let batches = batches::split(place, records.clone(), end)?;
+        let Served { log: Range { start, end }, records, batches } = served;
         let (mut state, this) = (self.state.borrow_mut(), Rc::clone(self));
         let (attempt, asked) = (state.attempt, state.fetch_offset());
         (state.source_start, state.source_end) = (start, Some(end));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use highwater_kafka::messages::metadata::{MetadataRequest, MetadataResponse};
+use highwater_kafka::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 use highwater_metadata::topic_config::shorten;
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex, TopicId};
 
@@ -15,9 +15,14 @@ use crate::{Peer, Result, World};
 
 /// Each broker takes a fetcher.
 const BROKERS_MAX: usize = 1000;
+/// Is said of a topic that [`Layout::lasting_topics`] lacks.
+pub const NOT_LASTING: &str = "the source no longer lists it with the same id";
 
-async fn metadata(world: &impl World, peer: &Peer) -> Result<MetadataResponse> {
-    let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
+/// Asks about all topics, or `only` one.
+async fn metadata(world: &impl World, peer: &Peer, only: Option<&str>) -> Result<MetadataResponse> {
+    let topics =
+        only.map(|name| vec![MetadataRequestTopic { name: Some(name.into()), ..Default::default() }]);
+    let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
     let answer = world.call(peer, 7..=12, request).await?;
     check(answer.error_code).map_err(|why| format!("the source refuses Metadata: {why}"))?;
     Ok(answer)
@@ -88,11 +93,13 @@ impl Layout {
         })
     }
 
-    /// Returns the topics that still have the same ids. Other requests name a topic, so their answers are known to be about
-    /// this layout's topic only once a later call of this has returned it.
-    pub async fn lasting_topics(&self, world: &impl World) -> Result<BTreeSet<Arc<str>>> {
-        let topics = metadata(world, &self.informant).await?.topics.into_iter();
+    /// Returns the topics that still have the same ids, of all or of `only` one. Other requests name a topic, so their answers
+    /// are known to be about this layout's topic only once a later call of this has returned it.
+    pub async fn lasting_topics(&self, world: &impl World, only: Option<&str>) -> Result<BTreeSet<Arc<str>>> {
+        let topics = metadata(world, &self.informant, only).await?.topics.into_iter();
         let is_same = |name: &str, id| self.topics.get(name).is_some_and(|known| known.id == id);
+        // A topic that is asked for by its name is listed even if it is gone.
+        let topics = topics.filter(|topic| !topic.partitions.is_empty());
         Ok(topics.filter_map(|topic| topic.name.filter(|name| is_same(name, topic.topic_id))).collect())
     }
 
@@ -158,7 +165,7 @@ impl Source {
         let broker = (failures / 2).checked_rem(known.brokers.len()).filter(|_| failures % 2 == 1);
         let bootstrap = Peer::Source { mirror: Arc::clone(&self.name), address: None };
         let peer = broker.map_or(bootstrap, |at| known.brokers[at].clone());
-        let answer = metadata(world, &peer).await;
+        let answer = metadata(world, &peer, None).await;
         answer
             .and_then(|answer| Layout::of(&self.name, peer, answer))
             .inspect_err(|_| self.failures.set(failures + 1))

@@ -13,8 +13,8 @@ use crate::leftovers::Leftover;
 use crate::topics::doubts;
 
 /// What to do about a failed topic.
-pub const REMEDY: &str = "`highwater mirror recopy` copies it again, and keeps the offsets of its groups. If the source is lost, \
-                          `highwater mirror promote --accept-loss` keeps what the copy has";
+pub const REMEDY: &str = "`highwater mirror recopy` copies it again, and keeps the offsets of its groups. To keep what the copy has instead, \
+                          run `highwater mirror promote --accept-loss`";
 
 pub fn unknown(mirror: &str) -> String {
     format!("there is no mirror {:?}; `highwater mirror status` lists them", shorten(mirror))

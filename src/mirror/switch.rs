@@ -328,10 +328,17 @@ impl<W: World> Switch<'_, W> {
         if changes.is_empty() {
             return Err(format!("none of these copies of mirror {} has failed", self.spec.name));
         }
-        let done = format!("mirror {} copies {} again", self.spec.name, count(changes.len(), "topic"));
+        let mut words =
+            vec![format!("mirror {} copies {} again", self.spec.name, count(changes.len(), "topic"))];
         for change in changes {
             self.node.propose(change).await?;
         }
-        Ok(Progress::Done(done))
+        // A promotion with `--accept-loss` would keep the settings that the source had when the copy failed.
+        words.extend(
+            topics::align(self.node, &self.spec, &layout, &|name| is_chosen(&self.patterns, name))
+                .await
+                .err(),
+        );
+        Ok(Progress::Done(words.join("; ")))
     }
 }

@@ -1,4 +1,4 @@
-//! A source whose topic is made again while a node still has the old layout.
+//! A source whose topic is made again or changed, while a node still knows the old one.
 
 use std::any::Any;
 
@@ -7,6 +7,7 @@ use highwater_kafka::api::ApiKey;
 use highwater_kafka::messages::cluster::{
     DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
 };
+use highwater_kafka::messages::fetch::{FetchRequest, FetchResponse, FetchableTopicResponse, PartitionData};
 use highwater_kafka::messages::metadata::{
     MetadataResponse, MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
@@ -15,24 +16,48 @@ use highwater_kafka::messages::offsets::{
 };
 use highwater_metadata::image::{PartitionState, Topic};
 use highwater_metadata::mirrors::{CopyState, MirrorSpec, TopicCopy};
-use highwater_shards::ids::{LeaderEpoch, TopicId};
+use highwater_shards::batch::{Attributes, BatchWriter};
+use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
+use highwater_shards::mail::copy::CopyPhase;
 
 use super::*;
+use crate::follower::{Follower, Stage};
 use crate::source::Source;
+use crate::throttle::Throttle;
 
 const OLD: TopicId = TopicId(1);
 const NEW: TopicId = TopicId(2);
 
-/// The source has one compacted topic, `t`, with one record.
+const COPY: TopicId = TopicId(9);
+const PARTITION: PartitionId = PartitionId { topic: COPY, index: PartitionIndex(0) };
+const RECORDS: i64 = 3;
+
+type Setting = (&'static str, &'static str);
+
+const COMPACT: Setting = ("cleanup.policy", "compact");
+
+/// The source has one topic, `t`, and serves one record for each fetch.
 struct OneTopic {
     source_id: Cell<TopicId>,
+    /// It replaces the setting `cleanup.policy=compact` with the first fetch.
+    later_setting: Cell<Setting>,
+    calls: RefCell<Vec<ApiKey>>,
     image: Arc<Image>,
     requests: RefCell<Vec<MirrorRequest>>,
 }
 
 impl World for OneTopic {
-    async fn call<C: Call + 'static>(&self, _: &Peer, _: RangeInclusive<i16>, _: C) -> Called<C::Response> {
+    async fn call<C: Call + 'static>(
+        &self,
+        _: &Peer,
+        _: RangeInclusive<i16>,
+        call: C,
+    ) -> Called<C::Response> {
+        self.calls.borrow_mut().push(C::API);
+        let (key, value) =
+            if self.calls.borrow().contains(&ApiKey::Fetch) { self.later_setting.get() } else { COMPACT };
         let answer: Box<dyn Any> = match C::API {
+            ApiKey::Fetch => Box::new(fetch((&call as &dyn Any).downcast_ref().unwrap()).await),
             ApiKey::Metadata => Box::new(MetadataResponse {
                 brokers: vec![MetadataResponseBroker::default()],
                 topics: vec![MetadataResponseTopic {
@@ -47,8 +72,8 @@ impl World for OneTopic {
                 results: vec![DescribeConfigsResult {
                     resource_name: "t".into(),
                     configs: vec![DescribeConfigsResourceResult {
-                        name: "cleanup.policy".into(),
-                        value: Some("compact".into()),
+                        name: key.into(),
+                        value: Some(value.into()),
                         ..Default::default()
                     }],
                     ..Default::default()
@@ -58,7 +83,7 @@ impl World for OneTopic {
             ApiKey::ListOffsets => Box::new(ListOffsetsResponse {
                 topics: vec![ListOffsetsTopicResponse {
                     name: "t".into(),
-                    partitions: vec![ListOffsetsPartitionResponse { offset: 1, ..Default::default() }],
+                    partitions: vec![ListOffsetsPartitionResponse { offset: RECORDS, ..Default::default() }],
                 }],
                 ..Default::default()
             }),
@@ -78,23 +103,45 @@ impl World for OneTopic {
     }
 
     fn now(&self) -> Instant {
-        unreachable!()
+        Instant::ZERO
     }
 
     fn wall_ms(&self) -> i64 {
-        unreachable!()
+        0
     }
 
-    fn spawn(&self, _: LocalBoxFuture<'static, ()>) {
-        unreachable!()
-    }
+    /// No append reaches a log.
+    fn spawn(&self, _: LocalBoxFuture<'static, ()>) {}
 
     async fn sleep(&self, _: Duration) {
-        unreachable!()
+        std::future::pending().await
     }
 
     async fn run(&self, _: PartitionId, _: Op) -> Answer {
         unreachable!()
+    }
+}
+
+async fn fetch(request: &FetchRequest) -> FetchResponse {
+    let offset = request.topics[0].partitions[0].fetch_offset;
+    if offset == RECORDS {
+        std::future::pending::<()>().await;
+    }
+    let mut writer = BatchWriter::default();
+    writer.push(0, Some(b"key"), Some(b"value"), &[]);
+    let mut records = writer.finish(Attributes::default(), None).to_vec();
+    records[..8].copy_from_slice(&offset.to_be_bytes());
+    // Without a leader epoch, an append waits for no note in the metadata.
+    records[12..16].fill(0xff);
+    let partitions = vec![PartitionData {
+        high_watermark: RECORDS,
+        log_start_offset: 0,
+        records: Some(records.into()),
+        ..Default::default()
+    }];
+    FetchResponse {
+        responses: vec![FetchableTopicResponse { topic: "t".into(), partitions, ..Default::default() }],
+        ..Default::default()
     }
 }
 
@@ -112,17 +159,27 @@ fn copy(source_id: TopicId, state: CopyState) -> TopicCopy {
 
 /// Returns a node with this copy, and a source that has told it of `OLD` and now has `source_id`.
 fn node_with(copy: Option<TopicCopy>, source_id: TopicId) -> (Rc<Node<OneTopic>>, Source) {
-    let (mut image, id) = (Image::default(), TopicId(9));
+    node_with_policy(copy, source_id, "delete")
+}
+
+fn node_with_policy(
+    copy: Option<TopicCopy>,
+    source_id: TopicId,
+    policy: &str,
+) -> (Rc<Node<OneTopic>>, Source) {
+    let mut image = Image::default();
     if let Some(copy) = copy {
         let partitions = [PartitionState::default()].into_iter().collect();
-        image.put_topic(Topic { id, name: "t".into(), partitions, config: Arc::default() });
-        image.mirrors.topics.insert(id, copy);
+        let config = Arc::new([("cleanup.policy".into(), policy.into())].into());
+        image.put_topic(Topic { id: COPY, name: "t".into(), partitions, config });
+        image.mirrors.topics.insert(COPY, copy);
     }
-    let world = OneTopic { source_id: OLD.into(), image: image.into(), requests: RefCell::default() };
+    let (later_setting, (calls, requests)) = (COMPACT.into(), Default::default());
+    let world = OneTopic { source_id: OLD.into(), later_setting, calls, image: image.into(), requests };
     let source = Source::new("old", None);
     done(source.refresh(&world)).unwrap();
     world.source_id.set(source_id);
-    let settings = Settings { node: NodeId(1), memory_bytes: 0, batch_bytes_max: 0, interval: TICK };
+    let settings = Settings { node: NodeId(1), memory_bytes: 1 << 20, batch_bytes_max: 0, interval: TICK };
     (Rc::clone(&NodeMirrors::new(world, settings).node), source)
 }
 
@@ -157,4 +214,43 @@ fn an_old_layout_strands_no_promoted_topic() {
         let requests = node.world.requests.take();
         assert_eq!(requests.len(), usize::from(source_id == OLD), "{requests:?}");
     }
+}
+
+/// Lets a copy with `policy` fetch all that it takes. Returns its end, and how often it has asked for settings.
+fn follow(policy: &str, later_setting: Setting) -> (Offset, usize) {
+    let (node, source) = node_with_policy(Some(copy(OLD, CopyState::Copying)), OLD, policy);
+    node.world.later_setting.set(later_setting);
+    node.fetchers.set(1);
+    let place = source.layout().place(&"t".into(), PARTITION.index).unwrap();
+    let role = (LeaderEpoch(100), CopyPhase::Copying);
+    let follower = Follower::new(&node, &Rc::new(source), &place.topic, PARTITION, role, false);
+    {
+        let state = &mut *follower.state.borrow_mut();
+        (state.place, state.stage, state.audit.is_noted) = (Some(place.clone()), Stage::Fetching, true);
+    }
+    let followers = RefCell::new([(PARTITION, Rc::clone(&follower))].into());
+    fetcher::run(&node, &followers, &Throttle::default(), &place.leader).now_or_never();
+    let end = follower.state.borrow().next;
+    (end, node.world.calls.take().into_iter().filter(|api| *api == ApiKey::DescribeConfigs).count())
+}
+
+#[test]
+fn a_compacted_copy_takes_no_record_that_its_source_would_keep() {
+    for setting in [
+        ("cleanup.policy", "delete"),
+        ("cleanup.policy", "none"),
+        ("min.compaction.lag.ms", "1"),
+        ("delete.retention.ms", "86400001"),
+    ] {
+        assert_eq!(follow("compact", setting).0, Offset::ZERO, "{setting:?}");
+    }
+}
+
+#[test]
+fn a_backlog_costs_a_compacted_copy_one_request_and_another_copy_none() {
+    let end = Offset::from_wire(RECORDS).unwrap();
+    for setting in [("cleanup.policy", "compact,delete"), ("delete.retention.ms", "86400000")] {
+        assert_eq!(follow("compact", setting), (end, 1), "{setting:?}");
+    }
+    assert_eq!(follow("delete", COMPACT), (end, 0));
 }

@@ -1,6 +1,6 @@
 //! Follows the source's topics, their partitions and their settings, and watches those that are promoted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -21,13 +21,21 @@ use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex};
 use crate::codes::check;
 use crate::history::is_same_topic;
 use crate::offsets::{Bound, bounds, indexes};
-use crate::source::{Layout, SourceTopic};
-use crate::{LOG, Node, Result, World, doubt};
+use crate::source::{Layout, NOT_LASTING, SourceTopic};
+use crate::{LOG, Node, Peer, Result, World, doubt};
 
 const TOPICS_AT_ONCE: usize = 200;
 const RESOURCE_TOPIC: i8 = 2;
+const CLEANUP_POLICY: &str = "cleanup.policy";
+const COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
+const TOMBSTONE_MS: &str = "delete.retention.ms";
+/// What [`check_compaction`] looks at.
+pub const COMPACTION_SETTINGS: [&str; 3] = [CLEANUP_POLICY, COMPACTION_LAG_MS, TOMBSTONE_MS];
 /// Before Kafka 4.0 this bounds timestamps on each side for which no bound of its own is set.
 const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
+
+/// An answer to DescribeConfigs, by topic.
+type Described = BTreeMap<String, DescribeConfigsResult>;
 
 /// Restricts a job to some topics.
 pub type TopicFilter<'a> = &'a dyn Fn(&str) -> bool;
@@ -81,20 +89,12 @@ pub async fn align<W: World>(
     let all = layout.topics.iter().filter(|(name, source)| {
         only(name) && (is_new(name) || following(spec, &image, name, source).is_some())
     });
-    let mut outcome = Ok(());
+    let (keys, mut outcome) = ([&COPIED_SETTINGS[..], &[TIMESTAMP_DIFFERENCE]].concat(), Ok(()));
     for some in Vec::from_iter(all).chunks(TOPICS_AT_ONCE) {
-        let resources = some.iter().map(|(name, _)| DescribeConfigsResource {
-            resource_type: RESOURCE_TOPIC,
-            resource_name: name.to_string(),
-            configuration_keys: Some(
-                COPIED_SETTINGS.into_iter().chain([TIMESTAMP_DIFFERENCE]).map(String::from).collect(),
-            ),
-        });
-        let request = DescribeConfigsRequest { resources: resources.collect(), ..Default::default() };
-        let answer = node.world.call(&layout.informant, 1..=4, request).await?;
+        let described =
+            describe(&node.world, &layout.informant, some.iter().map(|(name, _)| &***name), &keys).await?;
         let mut plans = Vec::from_iter(some.iter().map(|&(name, source)| {
-            let described = answer.results.iter().find(|result| result.resource_name == **name);
-            let settings = settings(described, node.settings.batch_bytes_max);
+            let settings = settings(described.get(&**name), node.settings.batch_bytes_max);
             let plan = match (settings, following(spec, &image, name, source)) {
                 (Ok(settings), Some(topic)) => Ok(updates(topic, source, settings)),
                 (Ok(settings), None) => creation(spec, name, source, settings).map(|request| vec![request]),
@@ -105,23 +105,60 @@ pub async fn align<W: World>(
         plans.retain(|(_, plan)| !plan.as_ref().is_ok_and(Vec::is_empty));
         // The settings of a topic that was made again could compact or delete the last copy of the old one.
         let lasting = match plans.iter().any(|(_, plan)| plan.is_ok()) {
-            true => layout.lasting_topics(&node.world).await?,
+            true => layout.lasting_topics(&node.world, None).await?,
             false => BTreeSet::new(),
         };
         let each = plans.into_iter().map(async |(name, plan)| {
             let refusal = |why: String| format!("topic '{}' cannot follow the source: {why}", shorten(name));
             let requests = plan.map_err(refusal)?;
             if !lasting.contains(name) {
-                return Err(refusal("the source no longer lists it with the same id".into()));
+                return Err(refusal(NOT_LASTING.into()));
             }
+            // A compacted copy may be waiting for its settings, so refused partitions must not hold them up.
+            let mut outcome = Ok(());
             for request in requests {
-                node.ask(request).await.map_err(refusal)?;
+                outcome = outcome.and(node.ask(request).await);
             }
-            Ok(())
+            outcome.map_err(refusal)
         });
         outcome = join_all(each).await.into_iter().fold(outcome, Result::and);
     }
     outcome
+}
+
+pub async fn describe(
+    world: &impl World,
+    broker: &Peer,
+    names: impl IntoIterator<Item = &str>,
+    keys: &[&str],
+) -> Result<Described> {
+    let resources = names.into_iter().map(|name| DescribeConfigsResource {
+        resource_type: RESOURCE_TOPIC,
+        resource_name: name.into(),
+        configuration_keys: Some(keys.iter().map(|&key| key.into()).collect()),
+    });
+    let request = DescribeConfigsRequest { resources: resources.collect(), ..Default::default() };
+    let results = world.call(broker, 1..=4, request).await?.results;
+    Ok(results.into_iter().map(|result| (result.resource_name.clone(), result)).collect())
+}
+
+/// Fails if the compacted `copy` could remove a record that the source has to keep.
+pub fn check_compaction(described: &Described, copy: &Topic, image: &Image) -> Result<()> {
+    let (name, log) = (&copy.name, whole_log(copy, image, &TopicDefaults::default()));
+    let settings = settings(described.get(&**name), u32::MAX)
+        .map_err(|why| format!("the source does not tell the settings of '{name}': {why}"))?;
+    let keeps_more = |(key, value): &&(String, String)| match &**key {
+        CLEANUP_POLICY => !value.contains("compact"),
+        COMPACTION_LAG_MS => value.parse().is_ok_and(|ms: i64| ms > log.compaction_lag_ms),
+        TOMBSTONE_MS => value.parse().is_ok_and(|ms: i64| ms > log.tombstone_ms),
+        _ => false,
+    };
+    settings.iter().find(keeps_more).map_or(Ok(()), |(key, value)| {
+        Err(format!(
+            "the source now has {key}={} for '{name}', and the copy waits for that setting",
+            shorten(value)
+        ))
+    })
 }
 
 /// Returns the effective values, with the source's defaults. Sizes are fitted to what a node can have.
@@ -133,14 +170,14 @@ fn settings(
     check(described.error_code)?;
     let is_empty = |value: &Option<String>| matches!(value.as_deref(), Some("" | "none"));
     let keeps_all =
-        described.configs.iter().any(|config| config.name == "cleanup.policy" && is_empty(&config.value));
+        described.configs.iter().any(|config| config.name == CLEANUP_POLICY && is_empty(&config.value));
     let told = |name: &str| described.configs.iter().find(|config| config.name == name)?.value.as_deref();
     let value = |name: &str| {
         let is_open = matches!(name, "message.timestamp.after.max.ms" | "message.timestamp.before.max.ms")
             && told(name).is_none_or(|text| text.parse() == Ok(i64::MAX));
         let text = told(TIMESTAMP_DIFFERENCE).filter(|_| is_open).or(told(name))?;
         Some(match (name, text.parse::<i64>()) {
-            ("cleanup.policy", _) if keeps_all => "delete".into(),
+            (CLEANUP_POLICY, _) if keeps_all => "delete".into(),
             ("retention.bytes" | "retention.ms", _) if keeps_all => "-1".into(),
             ("max.message.bytes", Ok(bytes)) => bytes.min(batch_bytes_max.into()).to_string(),
             ("segment.bytes", Ok(bytes)) => {
@@ -223,30 +260,33 @@ pub async fn find_stranded<W: World>(node: &Node<W>, spec: &MirrorSpec, layout: 
         };
         for place in indexes(source.leaders.len()).filter_map(|index| layout.place(name, index).ok()) {
             // A forgotten producer may also have made the topic again.
-            let copied = image
-                .mirrors
-                .partition(topic.partition_id(place.index))
-                .end
-                .filter(|_| is_same_topic(copy, source));
-            ids.push((topic.id, copied.unwrap_or_default()));
+            let copied = image.mirrors.partition(topic.partition_id(place.index)).end.unwrap_or_default();
+            ids.push((topic.id, is_same_topic(copy, source).then_some(copied)));
             places.push(place);
         }
     }
     let ends = bounds(&node.world, &places, Bound::HighWatermark).await;
     let mut longer = Vec::new();
     for ((place, (topic, copied)), end) in places.iter().zip(ids).zip(&ends) {
-        if end.as_ref().is_ok_and(|end| *end > copied) {
+        if end.as_ref().is_ok_and(|end| *end > copied.unwrap_or_default()) {
             longer.push((topic, place, copied));
         }
     }
     longer.dedup_by_key(|(topic, ..)| *topic);
     if !longer.is_empty() {
         // The topic may have been made again, copied and promoted since the layout.
-        let lasting = layout.lasting_topics(&node.world).await?;
+        let lasting = layout.lasting_topics(&node.world, None).await?;
         longer.retain(|(_, place, _)| lasting.contains(&place.topic));
     }
     for (topic, place, copied) in longer {
-        let why = format!("the source has records of {place} from offset {copied} on, which were not copied");
+        let why = match copied {
+            Some(end) => {
+                format!("the source has records of {place} from offset {end} on, which were not copied")
+            }
+            None => {
+                format!("the topic was made again at the source, and no record of the new {place} was copied")
+            }
+        };
         node.propose(MirrorChange::Strand(topic, why.clone())).await?;
         tracing::warn!(target: LOG, "mirror {}: {why}; look for a producer that has not moved", spec.name);
     }

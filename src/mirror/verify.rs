@@ -18,6 +18,7 @@ use crate::leftovers::count;
 use crate::mirror::Mirror;
 use crate::offsets::{Bound, Place, bounds, indexes};
 use crate::reader::Fetches;
+use crate::source::NOT_LASTING;
 use crate::status::{REMEDY, state_name};
 use crate::topics::is_compacted;
 use crate::{Node, Progress, Result, TICK, World};
@@ -130,6 +131,8 @@ impl Verification {
                 has_failed |= fail(&mirror.node, topic, index, first).await;
             }
             differences.extend(found);
+            // Each partition of a topic that was made again says so.
+            differences.dedup();
             if differences.len() >= DIFFERENCES_MAX {
                 break;
             }
@@ -184,7 +187,7 @@ async fn compare<W: World>(
     cursor: &Cursor,
     patience: Duration,
 ) -> Result<Vec<String>> {
-    let (node, mut end) = (&*mirror.node, None);
+    let (node, partitions, mut end) = (&*mirror.node, topic.partitions.len(), None);
     let mut attempt = async || -> Result<Vec<String>> {
         let image = node.world.image();
         let (Some(topic), Some(copy)) = (image.topic_by_id(topic.id), image.mirrors.topics.get(&topic.id))
@@ -198,22 +201,28 @@ async fn compare<W: World>(
         let sides = [Place::local(topic, index)?, layout.place(&topic.name, index)?];
         let fetches = Fetches { node, throttle: &mirror.throttle };
         let comparison = Comparison { fetches, sides, is_by_key: is_compacted(topic, &image) };
-        let end = match end {
-            Some(end) => end,
-            None => match comparison.stable_end().await? {
-                // What follows a promotion is no copy.
-                Ok(stable) => *end.insert(
-                    stable.min(image.mirrors.partition(topic.partition_id(index)).end.unwrap_or(stable)),
-                ),
-                Err(difference) => return Ok(vec![difference]),
-            },
-        };
-        loop {
+        let differences = loop {
+            let end = match end {
+                Some(end) => end,
+                None => match comparison.stable_end().await? {
+                    // What follows a promotion is no copy.
+                    Ok(stable) => *end.insert(
+                        stable.min(image.mirrors.partition(topic.partition_id(index)).end.unwrap_or(stable)),
+                    ),
+                    Err(difference) => break vec![difference],
+                },
+            };
             let differences = comparison.round(cursor, end).await?;
             if !differences.is_empty() || cursor.compared.get() >= end {
-                return Ok(differences);
+                break differences;
             }
+        };
+        // The comparison names the topic without its id. One look after the last partition covers the earlier ones.
+        let is_verdict = !differences.is_empty() || index.0 as usize + 1 == partitions;
+        if is_verdict && !layout.lasting_topics(&node.world, Some(&topic.name)).await?.contains(&topic.name) {
+            return Err(NOT_LASTING.into());
         }
+        Ok(differences)
     };
     let (mut read, mut stuck_since) = (None, node.world.now());
     loop {
