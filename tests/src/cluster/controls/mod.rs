@@ -26,7 +26,7 @@ use std::time::Duration;
 use highwater::control::lease::LeaseRequest;
 use highwater::control::{Control, Input, LeaseId, Output};
 use highwater::metadata::command::Entry;
-use highwater::metadata::image::{FeatureLevel, PartitionState};
+use highwater::metadata::image::FeatureLevel;
 use highwater::metadata::request::{Reply, Request};
 use highwater_shards::host::GuestId;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
@@ -48,6 +48,7 @@ use super::plane::{ClusterCx, assignment, translated};
 use super::transactions::{OF_TRANSACTIONS, TxnWorkload};
 use super::{index_of, node_id};
 use crate::checkers::images::{self, ImageChecker};
+use crate::checkers::progress::move_must_end;
 use crate::checkers::shard_views::ShardViewChecker;
 use crate::checkers::{CheckResult, broken, partitions};
 use crate::front::is_kafka;
@@ -532,11 +533,7 @@ impl ControlPlanes {
         let is_owed =
             |a: &&Assignment| self.plot.as_ref().is_none_or(|plot| plot.is_owed(a.partition, newest));
         let mut owed = self.committed_assignments.values().filter(is_owed);
-        let can_finish = |state: &PartitionState| {
-            let mut staying = state.replicas.iter().filter(|node| !state.removing.contains(node));
-            state.is_reassigned() && state.adding.iter().all(is_on) && staying.any(is_on)
-        };
-        if let Some(a) = owed.clone().find(|a| newest.partition(a.partition).is_some_and(can_finish)) {
+        if let Some(a) = owed.clone().find(|a| move_must_end(a.partition, newest, is_on)) {
             return Some(format!("the replicas of {} are being moved", a.partition));
         }
         let missing = |a: &&Assignment| {

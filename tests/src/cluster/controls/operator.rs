@@ -140,6 +140,7 @@ impl ControlPlanes {
         let image = self.oracle.newest();
         let needs_planner = cx.config.damage.is_some() && !image.has_successions();
         if !needs_planner || image.check_copies_stay(id, target.as_deref()).is_ok() {
+            cx.judge.tell(|| format!("an operator moves {id} to {target:?}"));
             self.append(Entry { commands: vec![reassign(id, target)] }, None, cx);
         }
     }
