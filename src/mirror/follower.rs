@@ -380,7 +380,8 @@ impl<W: World> Follower<W> {
         let (mut state, this) = (self.state.borrow_mut(), Rc::clone(self));
         let Appends { runs, highest_epoch, thinned_at } =
             Appends::of(place, records, batches, state.next, state.last, aborts)?;
-        let (attempt, next) = (state.attempt, runs.last().map_or(state.next, |(_, end)| *end));
+        let (attempt, from) = (state.attempt, state.next);
+        let next = runs.last().map_or(from, |(_, end)| *end);
         // One answer is of one moment, so only what was fetched before it can be out of date.
         if thinned_at.is_some() && state.start < state.next {
             state.audit.on_thinned(next);
@@ -399,14 +400,14 @@ impl<W: World> Follower<W> {
         let bytes = runs.iter().map(|(run, _)| run.len()).sum();
         self.hold(bytes);
         if is_noted {
-            self.append(attempt, runs);
+            self.append(attempt, from, runs);
             return Ok(());
         }
         self.spawn(attempt, async move {
             let noted = this.note_audit(highest_epoch).await;
             if noted.is_ok() && this.state.borrow().attempt == attempt {
                 this.state.borrow_mut().stage = Stage::Fetching;
-                this.append(attempt, runs);
+                this.append(attempt, from, runs);
             } else {
                 this.release(bytes);
             }
@@ -438,11 +439,16 @@ impl<W: World> Follower<W> {
         Ok(self.note(CopyNote::Floor(floor)).await?)
     }
 
-    fn append(self: &Rc<Self>, attempt: u64, runs: Vec<(Bytes, Offset)>) {
+    fn append(self: &Rc<Self>, attempt: u64, mut from: Offset, runs: Vec<(Bytes, Offset)>) {
         for (run, end) in runs {
-            let (this, bytes) = (Rc::clone(self), run.len());
+            let (this, bytes, start) = (Rc::clone(self), run.len(), std::mem::replace(&mut from, end));
             self.spawn(attempt, async move {
                 let outcome = this.step(CopyStep::Append(run)).await;
+                // Appends end in their order, although an answer by way of the partition's former shard can be overtaken.
+                let is_early = |state: &FollowerState| state.attempt == attempt && state.committed < start;
+                while outcome.is_ok() && is_early(&this.state.borrow()) {
+                    this.node.world.sleep(ROOM_POLL).await;
+                }
                 this.release(bytes);
                 outcome?;
                 let mut state = this.state.borrow_mut();

@@ -1,6 +1,7 @@
-//! A source whose topic is made again or changed, while a node still knows the old one.
+//! A node and a source of one topic, in orders of events that the simulator rarely reaches.
 
 use std::any::Any;
+use std::task::Poll;
 
 use futures_util::FutureExt;
 use highwater_kafka::api::ApiKey;
@@ -18,6 +19,7 @@ use highwater_metadata::image::{PartitionState, Topic};
 use highwater_metadata::mirrors::{CopyState, MirrorSpec, TopicCopy};
 use highwater_shards::batch::{Attributes, BatchWriter};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
+use highwater_shards::mail::Appended;
 use highwater_shards::mail::copy::CopyPhase;
 
 use super::*;
@@ -44,6 +46,8 @@ struct OneTopic {
     calls: RefCell<Vec<ApiKey>>,
     image: Arc<Image>,
     requests: RefCell<Vec<MirrorRequest>>,
+    /// They run only if a test polls them.
+    tasks: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
 }
 
 impl World for OneTopic {
@@ -110,15 +114,19 @@ impl World for OneTopic {
         0
     }
 
-    /// No append reaches a log.
-    fn spawn(&self, _: LocalBoxFuture<'static, ()>) {}
+    fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
+        self.tasks.borrow_mut().push(task);
+    }
 
+    /// Lasts until the task is polled again.
     async fn sleep(&self, _: Duration) {
-        std::future::pending().await
+        let mut polls = [Poll::Pending, Poll::Ready(())].into_iter();
+        std::future::poll_fn(|_| polls.next().unwrap()).await
     }
 
     async fn run(&self, _: PartitionId, _: Op) -> Answer {
-        unreachable!()
+        let (base_offset, log_start, throttle, log_append_ms) = Default::default();
+        Answer::Appended(Ok(Appended { base_offset, log_start, throttle, log_append_ms }))
     }
 }
 
@@ -174,8 +182,9 @@ fn node_with_policy(
         image.put_topic(Topic { id: COPY, name: "t".into(), partitions, config });
         image.mirrors.topics.insert(COPY, copy);
     }
-    let (later_setting, (calls, requests)) = (COMPACT.into(), Default::default());
-    let world = OneTopic { source_id: OLD.into(), later_setting, calls, image: image.into(), requests };
+    let (later_setting, (calls, requests, tasks)) = (COMPACT.into(), Default::default());
+    let world =
+        OneTopic { source_id: OLD.into(), later_setting, calls, image: image.into(), requests, tasks };
     let source = Source::new("old", None);
     done(source.refresh(&world)).unwrap();
     world.source_id.set(source_id);
@@ -216,8 +225,8 @@ fn an_old_layout_strands_no_promoted_topic() {
     }
 }
 
-/// Lets a copy with `policy` fetch all that it takes. Returns its end, and how often it has asked for settings.
-fn follow(policy: &str, later_setting: Setting) -> (Offset, usize) {
+/// Lets a copy with `policy` fetch all that it takes.
+fn fetch_all(policy: &str, later_setting: Setting) -> (Rc<Node<OneTopic>>, Rc<Follower<OneTopic>>) {
     let (node, source) = node_with_policy(Some(copy(OLD, CopyState::Copying)), OLD, policy);
     node.world.later_setting.set(later_setting);
     node.fetchers.set(1);
@@ -230,6 +239,12 @@ fn follow(policy: &str, later_setting: Setting) -> (Offset, usize) {
     }
     let followers = RefCell::new([(PARTITION, Rc::clone(&follower))].into());
     fetcher::run(&node, &followers, &Throttle::default(), &place.leader).now_or_never();
+    (node, follower)
+}
+
+/// Returns the end of what a copy fetches, and how often it has asked for settings.
+fn follow(policy: &str, later_setting: Setting) -> (Offset, usize) {
+    let (node, follower) = fetch_all(policy, later_setting);
     let end = follower.state.borrow().next;
     (end, node.world.calls.take().into_iter().filter(|api| *api == ApiKey::DescribeConfigs).count())
 }
@@ -253,4 +268,20 @@ fn a_backlog_costs_a_compacted_copy_one_request_and_another_copy_none() {
         assert_eq!(follow("compact", setting), (end, 1), "{setting:?}");
     }
     assert_eq!(follow("delete", COMPACT), (end, 0));
+}
+
+#[test]
+fn appends_may_be_answered_in_any_order() {
+    let (node, follower) = fetch_all("delete", COMPACT);
+    let mut appends = node.world.tasks.take();
+    assert_eq!(appends.len(), RECORDS as usize);
+    appends.reverse();
+    for _ in 0..RECORDS {
+        appends.retain_mut(|append| {
+            let is_waiting = append.now_or_never().is_none();
+            follower.check_invariants();
+            is_waiting
+        });
+    }
+    assert_eq!((follower.figures().lag, node.uncommitted_bytes.get()), (0, 0));
 }
