@@ -107,12 +107,15 @@ pub struct Succession {
     pub flushes: Vec<NodeId>,
     /// Whether the leader's node stops, so that the change cannot be put off.
     pub is_stop: bool,
+    /// Whether a reassignment waits, which a request with [`HandoverReason::Drained`] would end.
+    #[doc(hidden)]
+    pub move_waits: bool,
 }
 
 impl Succession {
     /// Creates the change from its fields.
     pub fn new(to: Option<NodeId>, flushes: Vec<NodeId>, is_stop: bool) -> Self {
-        Self { to, flushes, is_stop }
+        Self { to, flushes, is_stop, move_waits: false }
     }
 }
 

@@ -186,7 +186,9 @@ fn state(admin: &AdminArgs, layout: &ClusterLayout, partition: &PartitionLayout)
     if partition.adding.iter().all(|id| partition.in_sync.contains(id))
         && let Some(lagging) = partition.replicas.iter().find(lags)
     {
-        return format!("waits for node {lagging}, which stays and is not in sync");
+        return format!(
+            "waits for node {lagging}, which stays and is not in sync; `highwater partition cancel` gives up"
+        );
     }
     let figures: Value = admin.get("/api/moves").unwrap_or_default();
     let is_it = |it: &&Value| it["topic"] == partition.topic && it["partition"] == partition.partition;

@@ -26,16 +26,27 @@ impl Image {
         let state = self.partition(id).filter(|_| self.has_successions())?;
         let leader = state.leader?;
         let is_stopping = self.nodes.get(&leader)?.stopping;
-        // This is no rule of `planned`, because all releases must apply an entry alike.
-        let Some(planned) = self.planned(id, state).filter(|new| !self.drops_needed_copy(id, &new.replicas))
-        else {
+        // These are no rules of `planned`, because all releases must apply an entry alike.
+        let keeps_copies = |new: &PartitionState| !self.drops_needed_copy(id, &new.replicas);
+        let planned = self.planned(id, state);
+        // A stop cannot wait for a move, and must not leave the lead where it is.
+        let lead_only = planned
+            .as_ref()
+            .filter(|new| is_stopping && (new.leader == state.leader || !keeps_copies(new)))
+            .and_then(|_| self.planned_among(id, state, &[false]));
+        let move_waits = lead_only.is_some();
+        let Some(planned) = lead_only.or(planned.filter(keeps_copies)) else {
             // Replicas that stop with their leader stay eligible, so it takes no records that they would miss.
             let holds = is_stopping && !state.elr.is_empty() && self.quorum(id).is_some();
             return holds.then(|| Succession::new(None, Vec::new(), true));
         };
-        let stays = |node: &&NodeId| state.is_ready_to_drop() && !state.removing.contains(node);
+        let stays =
+            |node: &&NodeId| !move_waits && state.is_ready_to_drop() && !state.removing.contains(node);
         let flushes = state.isr.iter().filter(stays).copied().collect();
-        Some(Succession::new(planned.leader, flushes, is_stopping && planned.leader != state.leader))
+        let mut succession =
+            Succession::new(planned.leader, flushes, is_stopping && planned.leader != state.leader);
+        succession.move_waits = move_waits;
+        Some(succession)
     }
 
     /// Whether the partition's leader is to pass the lead to the preferred replica.
@@ -46,6 +57,12 @@ impl Image {
 
     /// Returns the state that the partition gets once its leader has drained, if it has another leader or fewer replicas.
     pub(super) fn planned(&self, id: PartitionId, old: &PartitionState) -> Option<PartitionState> {
+        // If no replica that stays can lead, the reassignment waits.
+        self.planned_among(id, old, &[true, false])
+    }
+
+    /// Like [`Self::planned`]. It tries in turn each of `drops`, which says whether a reassignment may end.
+    fn planned_among(&self, id: PartitionId, old: &PartitionState, drops: &[bool]) -> Option<PartitionState> {
         let (topic, leader) = (self.topic_by_id(id.topic)?, self.nodes.get(&old.leader?)?);
         let is_asked = self.awaits_preferred_leader(id);
         let is_leaving = leader.stopping || leader.drained || !self.can_serve(leader.id, topic);
@@ -57,8 +74,7 @@ impl Image {
         if let Some(followed) = followed.filter(|node| !self.is_drained(*node)) {
             deferring.unable.extend(old.replicas.iter().filter(|node| **node != followed));
         }
-        // If no replica that stays can lead, the reassignment waits.
-        [true, false].into_iter().find_map(|drops_replicas| {
+        drops.iter().find_map(|&drops_replicas| {
             let elect = if is_asked && followed.is_none() { Elect::Preferred } else { Elect::IfNeeded };
             let options = SettleOptions { keeps_leader: false, drops_replicas, ..deferring.clone() };
             let new = settle_under(&options, old, Target { elect, ..Target::of(old) }, &rules)?;

@@ -220,7 +220,7 @@ impl Drains {
         }
         let is_drained =
             matches!(stage, DrainStage::Paused { end, .. } if has_reached(end.max(early_acked_end)));
-        let (successor, cause) = (drain.succession.to, drain.cause);
+        let (successor, cause, move_waits) = (drain.succession.to, drain.cause, drain.succession.move_waits);
         self.all.get_mut(&slot).expect("it was just found").stage = stage;
         let timer = ReplicationTimer::Drain(slot);
         match stage {
@@ -234,6 +234,7 @@ impl Drains {
         }
         let Some(to) = successor.filter(|_| is_drained) else { return };
         let reason = match cause {
+            DrainCause::Planned if move_waits => HandoverReason::Successor,
             DrainCause::Planned => HandoverReason::Drained,
             DrainCause::FullDisk => {
                 let name = replicas.named(id);

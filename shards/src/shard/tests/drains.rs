@@ -65,6 +65,17 @@ fn a_change_is_put_off_after_a_second_and_the_appends_run_in_their_order() {
 }
 
 #[test]
+fn a_stop_while_a_move_waits_asks_only_for_the_lead() {
+    let mut world = paused(true);
+    plan(&mut world, Succession { move_waits: true, ..Succession::new(Some(B), Vec::new(), true) });
+    assert_eq!(world.leader(), A);
+    world.held.clear();
+    world.pass(Duration::ZERO);
+    assert_eq!(world.leader(), B);
+    world.assert_whole();
+}
+
+#[test]
 fn a_stop_goes_on_after_a_second_with_the_replica_that_has_most() {
     let mut world = paused(true);
     world.pass(SECOND / 2);

@@ -320,6 +320,8 @@ impl World {
             if let Some(handover) = handover {
                 assert_eq!(self.node_epochs[&handover.to.0], handover.to.1);
                 let (to, next) = (handover.to.0, LeaderEpoch(self.state.leader_epoch.0 + 1));
+                let move_waits = self.succession.as_ref().is_some_and(|next| next.move_waits);
+                assert!(!move_waits || handover.reason != HandoverReason::Drained, "that would end the move");
                 match handover.reason {
                     HandoverReason::Successor | HandoverReason::Drained => {
                         self.succession = None;

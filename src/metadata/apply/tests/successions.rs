@@ -29,9 +29,13 @@ fn prefer() -> Command {
 }
 
 impl World {
-    fn drained_for(&self, to: u32) -> Command {
+    fn request_for(&self, to: u32) -> Handover {
         let epochs = (self.held().leader_epoch, self.held().partition_epoch);
-        Command::PassLead(vec![Handover::new(HELD, epochs, (NodeId(to), self.epoch(to)))])
+        Handover::new(HELD, epochs, (NodeId(to), self.epoch(to)))
+    }
+
+    fn drained_for(&self, to: u32) -> Command {
+        Command::PassLead(vec![self.request_for(to)])
     }
 
     fn pass_lead(&mut self, to: u32) {
@@ -91,14 +95,17 @@ fn a_move_drops_no_copy_while_fewer_than_the_minimum_would_stay() {
 }
 
 #[test]
-fn a_leader_that_stops_leaves_the_partition_to_the_replica_that_a_move_would_drop() {
-    let mut world = holding(&[1, 2, 3], &[("min.insync.replicas", "2")]);
-    world.propose_isr(&[1, 2]).unwrap();
-    world.apply(move_to(Some(&[1, 3])));
-    world.stop(1);
-    assert_eq!(world.0.succession(HELD), None);
-    world.fence(1);
-    assert_eq!(world.held().leader, Some(NodeId(2)));
+fn a_leader_that_stops_drains_for_another_and_drops_no_needed_replica() {
+    for (target, isr_min) in [([1, 3], "2"), ([2, 3], "2"), ([1, 3], "1")] {
+        let mut world = holding(&[1, 2, 3], &[("min.insync.replicas", isr_min)]);
+        world.propose_isr(&[1, 2]).unwrap();
+        world.apply(move_to(Some(&target)));
+        world.stop(1);
+        let next = world.0.succession(HELD).expect("the leader drains");
+        assert_eq!((next.to, next.is_stop, next.move_waits), (Some(NodeId(2)), true, true));
+        world.apply(Command::HandOver(vec![world.request_for(2)]));
+        assert_eq!((world.seen(), world.held().replicas.len()), (seen(2, &[2], &[1]), 3));
+    }
 }
 
 #[test]

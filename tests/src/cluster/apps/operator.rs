@@ -114,12 +114,13 @@ pub async fn depose_one(env: &TaskEnv, partition: PartitionId, leader: usize) {
 pub async fn pass_lead(env: &TaskEnv, partition: PartitionId) {
     let image = env.image();
     let request = || {
-        let (state, to) = (image.partition(partition)?, image.succession(partition)?.to?);
-        let epochs = (state.leader_epoch, state.partition_epoch);
-        Some(Handover::new(partition, epochs, (to, image.nodes.get(&to)?.epoch)))
+        let (state, next) = (image.partition(partition)?, image.succession(partition)?);
+        let (epochs, to) = ((state.leader_epoch, state.partition_epoch), next.to?);
+        let command = if next.move_waits { Command::HandOver } else { Command::PassLead };
+        Some(command(vec![Handover::new(partition, epochs, (to, image.nodes.get(&to)?.epoch))]))
     };
     if let Some(request) = request() {
-        env.commit(vec![Command::PassLead(vec![request])]).await;
+        env.commit(vec![request]).await;
     }
 }
 
