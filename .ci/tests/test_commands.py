@@ -89,6 +89,14 @@ class Run(Repository):
             self.assertRegex(self.call(".ci/run", 1, ran=steps), rf"FAILED {step}: \d+ s")
             self.write(f"target/{step}", "true")
 
+    def test_the_end_of_the_output_says_why_each_step_has_failed(self):
+        self.write("target/tests", "printf 'thread panicked at a.rs\\nits message\\n'; seq 500; exit 3")
+        self.write("target/unit", "echo an error that was expected")
+        self.write("target/lint", "echo other words; exit 3")
+        end = "\n".join(self.call(".ci/run", 1).splitlines()[-30:])
+        self.assertIn("why tests has failed\nthread panicked at a.rs\nits message\n", end)
+        self.assertIn("why lint has failed\nother words\n===", end)
+
     def test_steps_run_by_name(self):
         self.call(".ci/run lint b", ran="lint b:1 b:2")
         self.call(".ci/run lint c", 2, ran="")
