@@ -118,14 +118,18 @@ fn each_record_has_a_report_without_a_task_or_an_allocation_of_its_own() {
         let placed = |tag: u32| (tag, Ok(Placed { partition: tag % 2, offset: u64::from(tag / 2) }));
         assert_eq!(reports, BTreeMap::from_iter((0..10).map(placed)));
 
-        let producer = way.producer().linger(HOUR).open().unwrap();
-        let allocated = allocation_counter::measure(|| {
-            for number in 0..2000 {
-                producer.try_enqueue(Record::new("x").key("k").partition(number % 2)).unwrap();
-            }
+        // A record gets a copy of its own while a thread that holds the producer's lock has lost its core.
+        wait_for("2,000 records with few allocations", || {
+            let producer = way.producer().linger(HOUR).open().unwrap();
+            let allocated = allocation_counter::measure(|| {
+                for number in 0..2000 {
+                    producer.try_enqueue(Record::new("x").key("k").partition(number % 2)).unwrap();
+                }
+            });
+            done(producer.flush()).unwrap();
+            println!("{allocated:?}");
+            (allocated.count_total < 200).then_some(())
         });
-        assert!(allocated.count_total < 200, "{allocated:?}");
-        done(producer.flush()).unwrap();
     });
 }
 
