@@ -31,16 +31,17 @@ fn files_of_logs(home: &Home) -> impl Iterator<Item = PathBuf> {
     entries(home.data.join("partitions")).filter(|path| path.is_dir()).flat_map(entries)
 }
 
-/// Flips a bit of `value` in the segment that holds it. A second call undoes that.
+/// Flips a bit of `value` in each file that holds it. A second call undoes that.
+///
+/// A segment that a repair has replaced stays beside the new one until the next checkpoint, and may go at any moment.
 fn flip(home: &Home, value: &str) {
-    let (rest, mut files) = (&value.as_bytes()[1..], files_of_logs(home));
-    let found = files.find_map(|path| {
+    let rest = &value.as_bytes()[1..];
+    let flipped = files_of_logs(home).filter_map(|path| {
         let bytes = fs::read(&path).ok()?;
         let at = bytes.windows(rest.len()).position(|window| window == rest)? - 1;
-        Some((path, at, bytes[at]))
+        fs::File::options().write(true).open(path).ok()?.write_all_at(&[bytes[at] ^ 1], at as u64).ok()
     });
-    let (path, at, byte) = found.expect("a clean stop moves all records to segments");
-    fs::File::options().write(true).open(path).unwrap().write_all_at(&[byte ^ 1], at as u64).unwrap();
+    assert!(flipped.count() > 0, "a clean stop moves all records to segments");
 }
 
 fn metric(home: &Home, name: &str) -> u64 {

@@ -131,6 +131,12 @@ fn another_shard_count_on_a_full_disk_loses_nothing_that_is_only_in_a_journal() 
         assert_eq!(produce(&mut conn, n).unwrap(), (NONE, n));
     }
     node.kill();
+    // The next start would remove a journal file that the kill has left unfinished, and so have room.
+    for journal in ["journal-0", "journal-1"] {
+        let files = fs::read_dir(home.data.join(journal)).unwrap().map(|file| file.unwrap().path());
+        let unfinished = files.filter(|path| path.extension().is_some_and(|it| it == "preparing"));
+        unfinished.for_each(|path| fs::remove_file(path).unwrap());
+    }
     disk.fill("ballast");
     home.change("cores.shard_count", "1");
     let (status, log) = home.start_refused();

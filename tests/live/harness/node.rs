@@ -7,13 +7,14 @@ use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use highwater::Config;
 use highwater_shards::refusals;
 
+use super::own_process;
 use super::turns::Turn;
 
 /// How long tests wait for anything before they fail. This is far longer than a slow machine needs.
@@ -60,7 +61,10 @@ pub fn without_own_settings(command: &mut Command) {
 pub fn free_ports(count: u16) -> u16 {
     const FIRST: u32 = 15_000;
     const ALL: u32 = 16_000;
-    static NEXT: AtomicU32 = AtomicU32::new(0);
+    static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| {
+        let given = own_process::first_port().map(|port| u32::from(port) - FIRST);
+        AtomicU32::new(given.unwrap_or(std::process::id().wrapping_mul(97) % ALL))
+    });
     // A socket that tried the port would stay open in any child that another test is just starting. A node also uses the
     // UDP port with the same number.
     let tables = ["tcp", "tcp6", "udp", "udp6"]
@@ -71,8 +75,7 @@ pub fn free_ports(count: u16) -> u16 {
         Vec::from_iter(tables.iter().flatten().flat_map(|table| table.lines()).filter_map(local_port));
     let is_free = |port| !taken.contains(&port);
     for _ in 0..ALL {
-        let step = NEXT.fetch_add(u32::from(count), Ordering::Relaxed);
-        let first = FIRST + (std::process::id().wrapping_mul(97).wrapping_add(step)) % ALL;
+        let first = FIRST + NEXT.fetch_add(u32::from(count), Ordering::Relaxed) % ALL;
         let first = u16::try_from(first).expect("below 31,000");
         if (first..first + count).all(is_free) {
             return first;
