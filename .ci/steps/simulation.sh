@@ -29,7 +29,7 @@ planted() {
   tests/planted/run.py "$@"
 }
 
-# The planted bugs that another safeguard must make harmless.
+# The planted bugs whose harm another safeguard must limit.
 survived() {
   tests/planted/run.py --survived
 }
