@@ -361,6 +361,8 @@ fn a_metadata_leader_whose_disk_is_full_hands_over_and_catches_up_when_space_ret
     wait_for_leader(&[&full, other, &fleet.homes[1]]);
     let mut conn = Conn::open(other.client).unwrap();
     conn.create_on("t", &[[2]], &[]);
+    // The node would release this file, and its disk would not stay full.
+    fs::remove_file(full.data.join("reserve.1")).unwrap();
     disk.fill("ballast");
     // The Raft journal is preallocated, so it takes many changes until the log needs space.
     let mut value = 0;
@@ -384,7 +386,9 @@ fn a_metadata_leader_whose_disk_is_full_hands_over_and_catches_up_when_space_ret
         highwater(&["topic", "create", "meanwhile", "--bootstrap", &other.client.to_string()]);
         topics(other).contains("meanwhile").then_some(())
     });
-    assert_eq!(total(std::slice::from_ref(&full), "raft_is_leader"), 0);
+    let leads = total(std::slice::from_ref(&full), "raft_is_leader");
+    let log = node.log_text();
+    assert!(leads == 0 && !log.contains("available again, accepting metadata changes"), "{leads}\n{log}");
     fs::remove_file(disk.folder.join("ballast")).unwrap();
     wait_for("the former leader to catch up", || topics(&full).contains("meanwhile").then_some(()));
     node.kill();
