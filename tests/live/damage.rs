@@ -19,7 +19,8 @@ const VALUES: [&str; 3] = ["the-first-record", "the-second-record", "the-third-r
 /// Creates the topic `t`, and writes each of [`VALUES`] as a batch of its own.
 fn fill(home: &Home, replicas: usize) {
     ends(home, "cluster wait --timeout 120", 0, "in sync");
-    ends(home, &format!("topic create t --partitions 1 --replication-factor {replicas}"), 0, "t");
+    let create = format!("topic create t --partitions 1 --replication-factor {replicas} --if-not-exists");
+    wait_for("the topic", || (run_with(home, &create, "").0 == 0).then_some(()));
     for value in VALUES {
         assert_eq!(run_with(home, "topic produce t", value).0, 0);
     }

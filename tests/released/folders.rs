@@ -70,14 +70,25 @@ fn check_groups(home: &Home, is_first_life: bool) {
     let bootstrap = home.client.to_string();
     if is_first_life {
         let reset = ["group", "reset-offsets", "new", "--topic", "kept", "--to", "40", "--execute"];
-        let (is_done, said) = highwater(&[&reset[..], &["--bootstrap", &bootstrap]].concat());
-        assert!(is_done, "{said}");
+        wait_for("leaders that say where their logs end", || {
+            let (is_done, said) = highwater(&[&reset[..], &["--bootstrap", &bootstrap]].concat());
+            assert!(is_done || said.contains("does not say where its log ends"), "{said}");
+            is_done.then_some(())
+        });
     }
-    let (is_done, described) = highwater(&["group", "describe", "new", "--json", "--bootstrap", &bootstrap]);
-    assert!(is_done, "{described}");
-    let group: serde_json::Value = serde_json::from_str(&described).unwrap();
-    let lags: Vec<Option<i64>> = (0..3).map(|at| group[0]["partitions"][at]["lag"].as_i64()).collect();
-    assert_eq!(lags, [Some(60); 3], "{described}");
+    assert_eq!(lags(home, "new"), [60; 3]);
+}
+
+/// The lag of a group in its three partitions. A partition has none while its leader changes.
+pub(super) fn lags(home: &Home, group: &str) -> Vec<i64> {
+    let at = home.client.to_string();
+    wait_for(&format!("the lags of the group {group}"), || {
+        let (is_done, said) =
+            highwater(&["group", "describe", group, "--json", "-b", &at, "--timeout", "120"]);
+        assert!(is_done, "{said}");
+        let described: serde_json::Value = serde_json::from_str(&said).unwrap();
+        (0..3).map(|index| described[0]["partitions"][index]["lag"].as_i64()).collect()
+    })
 }
 
 #[test]

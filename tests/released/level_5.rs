@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::folders::{read, values};
+use super::folders::{lags, read, values};
 use crate::cluster::highwater;
 use crate::node::{Home, Node, adopted_files, free_port, wait_for};
 
@@ -35,10 +35,7 @@ pub(super) fn check(release: &str, nodes: &[Node], home: &Home) {
     }
     let at = home.client;
     for (group, lag) in [("classic", 90), ("consumer", 80), ("transactional", 40)] {
-        let described: Value =
-            serde_json::from_str(&run(&format!("group describe {group} --json -b {at}"))).unwrap();
-        let lags = [0, 1, 2].map(|index| described[0]["partitions"][index]["lag"].as_i64());
-        assert_eq!(lags, [Some(lag); 3], "{described}");
+        assert_eq!(lags(home, group), [lag; 3], "{group}");
     }
 
     let committed = wait_for("the open transaction to time out", || {
