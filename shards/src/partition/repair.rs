@@ -19,13 +19,28 @@ use crate::time::Instant;
 pub(crate) const PASS_WAIT_MIN: Duration = Duration::from_millis(100);
 const PASS_WAIT_MAX: Duration = Duration::from_secs(60);
 
+/// As a lost range, says that no repair can fill any hole.
+pub(crate) const ALL_OFFSETS: Range<Offset> = Offset::ZERO..Offset(u64::MAX);
+
 /// What has come of a replica's attempts to get the records that it lacks.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Repairability {
-    /// No other replica has them.
-    pub is_unrepairable: bool,
+    /// The ranges in which only an operator can close a hole. Holes elsewhere may still be filled.
+    pub lost: Vec<Range<Offset>>,
     /// See [`ReplicaLogInfo::is_beyond_repair`](crate::stream::ReplicaLogInfo::is_beyond_repair).
     pub is_beyond_repair: bool,
+}
+
+impl Repairability {
+    pub fn is_unrepairable(&self) -> bool {
+        !self.lost.is_empty()
+    }
+
+    /// Returns the parts of `hole` that are lost.
+    pub fn lost_in(&self, hole: Range<Offset>) -> impl Iterator<Item = Range<Offset>> {
+        let parts = self.lost.iter().map(move |lost| lost.start.max(hole.start)..lost.end.min(hole.end));
+        parts.filter(|part| !part.is_empty())
+    }
 }
 
 /// The replicas from which a log may be completed. Only a log that agrees with its leader's, or that is the best, has any.
@@ -90,8 +105,8 @@ pub(crate) struct ReplicaRepair {
     passes: u32,
     /// No pass begins before this time, so that passes in vain take a small share of the disk.
     backoff_until: Instant,
-    /// Whether every other replica has said in this pass that it lacks a range too.
-    has_no_source: bool,
+    /// What this pass has found for [`Repairability::lost`].
+    lost: Vec<Range<Offset>>,
     accepts_loss: bool,
     is_deriving: bool,
     /// Whether the log ends before tombstones that its leader may have removed.
@@ -188,9 +203,12 @@ impl ReplicaRepair {
         };
     }
 
-    /// Notes that every other replica lacks a range too.
-    pub fn on_no_source(&mut self) {
-        self.has_no_source = true;
+    /// Notes that the holes in `range` stay, because every other replica lacks records there too.
+    pub fn on_no_source(&mut self, range: Range<Offset>) {
+        match self.lost.last_mut() {
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => self.lost.push(range),
+        }
     }
 
     /// Takes the end of the segment that ends at `end` and kept the disk busy for `took`. Returns the offset before which
@@ -224,13 +242,13 @@ impl ReplicaRepair {
         (fetched_to, now + again)
     }
 
-    /// Returns whether every other replica has said that it lacks a range too, and the time of the next pass.
-    pub fn end_pass(&mut self, now: Instant) -> (bool, Instant) {
+    /// Returns the ranges that this pass has found to be lost, and the time of the next pass.
+    pub fn end_pass(&mut self, now: Instant) -> (Vec<Range<Offset>>, Instant) {
         assert_eq!(self.phase, RepairPhase::Idle, "a pass ends between segments");
         let wait = PASS_WAIT_MIN.saturating_mul(1 << self.passes.min(20)).min(PASS_WAIT_MAX);
         (self.from, self.passes, self.accepts_loss) = (Offset::ZERO, self.passes + 1, false);
         self.backoff_until = self.backoff_until.max(now + PASS_WAIT_MIN);
-        (std::mem::take(&mut self.has_no_source), self.backoff_until.max(now + wait))
+        (std::mem::take(&mut self.lost), self.backoff_until.max(now + wait))
     }
 }
 

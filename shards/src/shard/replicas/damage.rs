@@ -111,7 +111,7 @@ impl ReplicaCore {
         if partition.is_leader() {
             return None;
         }
-        if !partition.repairability.is_unrepairable {
+        if !partition.repairability.is_unrepairable() {
             let may_serve = partition.derived_end().is_none() && partition.trust.may(Privilege::Acknowledge);
             return (!may_serve).then_some(PartitionError::NotLeader);
         }
@@ -119,23 +119,29 @@ impl ReplicaCore {
     }
 
     pub fn is_unrepairable(&self, slot: Slot) -> bool {
-        self.partitions.get(slot).is_some_and(|partition| partition.repairability.is_unrepairable)
+        self.partitions.get(slot).is_some_and(|partition| partition.repairability.is_unrepairable())
     }
 
     /// Returns the error that names the first records that an unrepairable replica lacks.
     pub fn loss(&self, slot: Slot) -> PartitionError {
-        match self.storage.damage(slot).and_then(|damage| damage.hole_from(Offset::ZERO)) {
+        let repairability = &self.partitions[slot].repairability;
+        let lost = self.holes(slot).iter().find_map(|hole| repairability.lost_in(hole.clone()).next());
+        match lost.or_else(|| self.storage.damage(slot)?.hole_from(Offset::ZERO)) {
             Some(hole) => PartitionError::Damaged { from: hole.start, to: Some(hole.end) },
             None => PartitionError::Damaged { from: self.partitions[slot].log_end(), to: None },
         }
     }
 
-    /// Returns the error for a read that failed. Clients retry it while a repair can still help.
-    pub(super) fn read_error(&self, slot: Slot, fault: &ReadFault) -> PartitionError {
-        match *fault {
-            ReadFault::Gone => PartitionError::NotOwned,
-            ReadFault::Hole { from, to } if self.is_unrepairable(slot) => {
-                PartitionError::Damaged { from, to: Some(to) }
+    /// Returns the error for a read from `offset` on that failed. Clients retry it while a repair can still help.
+    pub(super) fn read_error(&self, slot: Slot, offset: Offset, fault: &ReadFault) -> PartitionError {
+        match (fault, self.partitions.get(slot)) {
+            (ReadFault::Gone, _) => PartitionError::NotOwned,
+            (&ReadFault::Hole { from, to }, Some(partition)) => {
+                match partition.repairability.lost_in(from..to).find(|lost| lost.contains(&offset.max(from)))
+                {
+                    Some(lost) => PartitionError::Damaged { from: lost.start, to: Some(lost.end) },
+                    None => PartitionError::StorageFailed,
+                }
             }
             _ => PartitionError::StorageFailed,
         }

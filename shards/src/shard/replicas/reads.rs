@@ -299,12 +299,14 @@ impl ReplicaReads {
                 {
                     tracing::error!(partition = %core.named(partition.id), %failed, "the log could not be read");
                 }
-                let error = core.read_error(slot, &failed);
                 match continuation {
-                    ReadContinuation::Read(to, _) => {
+                    ReadContinuation::Read(to, op) => {
+                        let error = core.read_error(slot, op.from, &failed);
                         core.answer(to, Answer::Read(Err(ReadError { error, ends: None })))
                     }
-                    ReadContinuation::Search(to, _) => core.answer(to, Answer::Located(Err(error))),
+                    ReadContinuation::Search(to, _) => {
+                        core.answer(to, Answer::Located(Err(core.read_error(slot, Offset::ZERO, &failed))))
+                    }
                     ReadContinuation::Stream(_) | ReadContinuation::Repair(_) => {
                         unreachable!("handled above")
                     }
@@ -381,7 +383,8 @@ impl ReplicaReads {
         };
         let found = search.found(partition.log_start().max(partition.first_offset()));
         if let Some(hole) = search.rival_hole(found) {
-            let error = core.read_error(slot, &ReadFault::Hole { from: hole.start, to: hole.end });
+            let error =
+                core.read_error(slot, hole.start, &ReadFault::Hole { from: hole.start, to: hole.end });
             return core.answer(to, Answer::Located(Err(error)));
         }
         let result = match found {

@@ -285,7 +285,7 @@ impl Candidacies {
     /// Forgets that the replica was elected.
     pub fn end(&mut self, core: &mut ReplicationCore, replicas: &mut ReplicaCore, slot: Slot) {
         self.leads.remove(&slot);
-        replicas.partitions.get_mut(slot).into_iter().for_each(|p| p.repairability.is_unrepairable = false);
+        replicas.partitions.get_mut(slot).into_iter().for_each(|p| p.repairability.lost.clear());
         core.timers.cancel(ReplicationTimer::Candidate(slot));
         for answer in self.all.remove(&slot).into_iter().flat_map(|candidate| candidate.answers) {
             core.refuse(answer.conn, answer.asked.handle, Refusal::NotLeader);
@@ -643,7 +643,7 @@ impl Candidacies {
                 "{name}: leading although too few replicas have confirmed this log; what it may lack is lost"
             ));
         }
-        replicas.partitions[slot].repairability.is_unrepairable = false;
+        replicas.partitions[slot].repairability.lost.clear();
         replicas.change_trust(
             slot,
             if candidate.accepts_loss { TrustTransition::WonByOperator } else { TrustTransition::Won },

@@ -38,6 +38,63 @@ fn records_that_no_replica_has_are_an_error_with_their_range_until_they_are_give
 }
 
 #[test]
+fn a_lost_record_does_not_make_a_later_damage_a_loss() {
+    for number in [4, 24] {
+        let mut world = World::new(RecordLocation::Segments, 35);
+        world.verify(&ALL);
+        ALL.into_iter().for_each(|node| world.damage_segment(node, &numbered(14), InjectedDamage::Record));
+        world.verify(&ALL);
+        world.pass(10 * SECOND);
+        assert_eq!(world.consume_from(14), damaged(14, Some(15)));
+        // The hole stays open while its suppliers are away.
+        let leader = world.leader();
+        let followers: Vec<_> = ALL.into_iter().filter(|&node| node != leader).collect();
+        world.crash(&followers);
+        world.damage_segment(leader, &numbered(number), InjectedDamage::Record);
+        world.verify(&[leader]);
+        assert_eq!(world.consume_from(number as u64), Err(PartitionError::StorageFailed));
+        assert_eq!(world.consume_from(14), damaged(14, Some(15)));
+    }
+}
+
+#[test]
+fn a_lost_record_fails_the_reads_of_each_hole_in_its_segment() {
+    let mut world = World::new(RecordLocation::Segments, 35);
+    world.verify(&ALL);
+    for (node, number) in [(A, 12), (A, 14), (B, 14), (C, 14), (A, 17)] {
+        world.damage_segment(node, &numbered(number), InjectedDamage::Record);
+    }
+    world.verify(&ALL);
+    world.pass(10 * SECOND);
+    for from in [12, 14, 17] {
+        assert_eq!(world.consume_from(from), damaged(from, Some(from + 1)));
+    }
+    world.accept_loss();
+    world.written.remove(14);
+    world.assert_whole();
+}
+
+#[test]
+fn a_hole_that_was_never_committed_does_not_make_a_committed_one_a_loss() {
+    let mut world = World::new(RecordLocation::Segments, 15);
+    world.crash(&[B, C]);
+    for number in 15..19 {
+        world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
+    }
+    world.verify(&[A]);
+    [12, 15]
+        .into_iter()
+        .for_each(|number| world.damage_segment(A, &numbered(number), InjectedDamage::Record));
+    world.verify(&[A]);
+    // This puts the truncation off.
+    world.may_not_lead = Some(A);
+    world.tell_capabilities(A);
+    world.start_up(&[B, C]);
+    assert!(world.pass_until(WAIT, |cluster| cluster.replica(A, 0).repairability.is_unrepairable()));
+    assert_eq!((world.leader(), world.consume()), (A, Err(PartitionError::StorageFailed)));
+}
+
+#[test]
 fn a_last_stable_offset_within_records_that_were_given_up_fails_no_read() {
     let mut world = World::of(RecordLocation::Segments, 14, &[A], |_| {});
     world.rig(A).send(super::transactions::P, 0, "<txn>");

@@ -392,7 +392,7 @@ fn a_batch_is_not_called_lost_while_a_follower_has_it_and_waits_for_its_marker()
     world.verify(&[A]);
     world.rig(A).handle(Input::Control(FromControl::CatchUpLimit(Some(300))));
     world.start_up(&[C]);
-    let is_called_lost = |cluster: &Cluster| cluster.replica(A, 0).repairability.is_unrepairable;
+    let is_called_lost = |cluster: &Cluster| cluster.replica(A, 0).repairability.is_unrepairable();
     assert!(!world.pass_until(2 * WAIT, is_called_lost));
     assert!(world.consume().unwrap().contains(&"k=committed".into()));
 }

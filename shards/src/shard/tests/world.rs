@@ -278,6 +278,10 @@ impl World {
     fn boot(&mut self, node: NodeId) {
         let files = self.disks.remove(&node).expect("the node is down");
         self.restart(node, files);
+        self.tell_capabilities(node);
+    }
+
+    pub fn tell_capabilities(&mut self, node: NodeId) {
         let peers = ALL.map(|node| {
             let repairs = self.repairing.contains(&node);
             PeerCapabilities {

@@ -11,6 +11,7 @@ use crate::ids::{Offset, PartitionId};
 use crate::log::Slot;
 use crate::log::storage::{ReadFault, RepairEvent};
 use crate::marks::{self, RareBranch};
+use crate::partition::repair::ALL_OFFSETS;
 use crate::repair::RepairStats;
 use crate::shard::replicas::{RepairRead, ReplicaCore, Replicas};
 
@@ -129,20 +130,22 @@ impl ShardReplication {
     }
 
     fn end_pass(&mut self, replicas: &mut Replicas, slot: Slot, stuck_end: Option<Offset>) {
-        let (has_no_source, due) = self.repairs.end_pass(self.core.now, slot);
-        let has_no_source = match stuck_end {
+        let (lost, due) = self.repairs.end_pass(self.core.now, slot);
+        let is_alone = self.candidacies.others(slot).next().is_none();
+        let lost = match stuck_end {
             Some(end) if replicas.is_in_hole(slot, end) && self.truncate_uncommitted(replicas, slot, end) => {
                 marks::reach(RareBranch::StaleLeaderTruncates);
-                false
+                Vec::new()
             }
-            Some(_) => true,
-            None => has_no_source,
+            None if lost.is_empty() || !is_alone => lost,
+            _ => vec![ALL_OFFSETS],
         };
+        let has_no_source = !lost.is_empty();
         if !self.try_yield_leadership(replicas, slot, has_no_source) && has_no_source {
-            on_unrepairable(replicas, slot);
+            on_unrepairable(replicas, slot, lost);
         }
         // Without other replicas, only an operator can change anything.
-        if !has_no_source || self.candidacies.others(slot).next().is_some() {
+        if !has_no_source || !is_alone {
             self.core.timers.set(ReplicationTimer::Repair(slot), due);
         }
     }

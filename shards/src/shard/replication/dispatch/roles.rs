@@ -15,6 +15,7 @@ use crate::log::journal::Marker;
 use crate::mail::{Assignment, Durability};
 use crate::marks::{self, RareBranch};
 use crate::partition::AssignmentEffect;
+use crate::partition::repair::ALL_OFFSETS;
 use crate::shard::replicas::{ReplicaCore, Replicas};
 use crate::stream::Refusal;
 use crate::trust::TrustTransition;
@@ -93,7 +94,7 @@ impl ShardReplication {
     pub(super) fn decide_with(&mut self, replicas: &mut Replicas, slot: Slot, told: Option<ToldEpochs<'_>>) {
         let voters = match self.candidacies.decide(&mut self.core, replicas, slot) {
             Decision::Pending => return,
-            Decision::Stuck => return on_unrepairable(replicas, slot),
+            Decision::Stuck => return on_unrepairable(replicas, slot, vec![ALL_OFFSETS]),
             Decision::Unconfirmed(source) => return self.confirm_candidate(replicas, slot, source, told),
             Decision::Best(voters) => voters,
         };

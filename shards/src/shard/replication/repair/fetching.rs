@@ -258,14 +258,14 @@ impl Repairs {
         assert!(job.fetch.is_none(), "no replica is still being asked");
         let partition = &replicas.partitions[slot];
         let is_start_unknown = replicas.storage.damage(slot).is_some_and(|damage| damage.is_start_unknown);
-        let repair = self.all.get_mut(&slot);
+        let repair = self.all.get(&slot);
         // Only a rebuilt log that no sound holder could correct gets here with an unknown start.
         let may_be_deleted = is_start_unknown && range.start == partition.log_start() && !is_uncommitted;
         if covers_all_replicas && may_be_deleted {
             return self.take_as_deleted(replicas, resumes);
         }
         // Only the elected replica gives records up. The others then copy that from it.
-        if repair.as_ref().is_some_and(|repair| repair.accepts_loss()) && partition.follower().is_none() {
+        if repair.is_some_and(|repair| repair.accepts_loss()) && partition.follower().is_none() {
             let name = replicas.named(partition.id);
             tracing::error!(
                 "{name}: giving up the offsets {} to {}, as an operator asked",
@@ -275,7 +275,9 @@ impl Repairs {
             self.counts.lost_offsets += resumes.0 - range.start.0;
             return supply_empty_batches(replicas, slot, range.start..resumes);
         }
-        repair.into_iter().filter(|_| covers_all_replicas).for_each(|repair| repair.on_no_source());
+        // A segment is repaired as a whole or not at all. But an uncommitted range may yet be truncated (rule R43).
+        let lost_from = if range.start < partition.high_watermark() { Offset::ZERO } else { range.start };
+        job.lost_from = covers_all_replicas.then_some(lost_from);
         job.is_given_up = true;
         replicas.storage.cancel_rewrite();
     }

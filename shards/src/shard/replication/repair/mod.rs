@@ -64,6 +64,8 @@ struct RepairJob {
     is_for_damage: bool,
     /// Whether nobody supplied what the segment lacks.
     is_given_up: bool,
+    /// The segment's holes from this offset on stay, since no replica has what one of them lacks.
+    lost_from: Option<Offset>,
     fetch: Option<RepairFetch>,
 }
 
@@ -113,7 +115,7 @@ impl Suppliers<'_> {
 
 impl RepairJob {
     fn new(slot: Slot, began: Instant, is_aside: bool) -> Self {
-        Self { slot, began, is_aside, is_for_damage: false, is_given_up: false, fetch: None }
+        Self { slot, began, is_aside, is_for_damage: false, is_given_up: false, lost_from: None, fetch: None }
     }
 }
 
@@ -305,8 +307,8 @@ impl Repairs {
         true
     }
 
-    /// Follows [`RepairProgress::PassEnded`]. Returns whether no replica has what this one lacks, and when to try again.
-    pub fn end_pass(&mut self, now: Instant, slot: Slot) -> (bool, Instant) {
+    /// Follows [`RepairProgress::PassEnded`]. Returns the ranges that are lost, and when to try again.
+    pub fn end_pass(&mut self, now: Instant, slot: Slot) -> (Vec<Range<Offset>>, Instant) {
         self.all.get_mut(&slot).expect("it has just taken a step").end_pass(now)
     }
 
@@ -329,6 +331,9 @@ impl Repairs {
                 false if job.is_given_up => RewriteOutcome::NotSupplied,
                 false => RewriteOutcome::Cancelled,
             };
+            if let Some((from, repair)) = job.lost_from.zip(self.all.get_mut(&slot)) {
+                repair.on_no_source(from.max(range.start)..range.end);
+            }
             self.on_segment_repaired(core, replicas, &job, outcome, range.end);
         }
         self.queue.remove(&slot);

@@ -1,5 +1,7 @@
 //! Tells operators what is damaged, and how far its repair is.
 
+use std::ops::Range;
+
 use super::super::candidacy::Candidacies;
 use super::super::leading::Leading;
 use super::Repairs;
@@ -67,8 +69,8 @@ impl Repairs {
     }
 }
 
-pub(in super::super) fn on_unrepairable(replicas: &mut ReplicaCore, slot: Slot) {
-    if !std::mem::replace(&mut replicas.partitions[slot].repairability.is_unrepairable, true) {
+pub(in super::super) fn on_unrepairable(replicas: &mut ReplicaCore, slot: Slot, lost: Vec<Range<Offset>>) {
+    if std::mem::replace(&mut replicas.partitions[slot].repairability.lost, lost).is_empty() {
         tracing::error!("{}: {}", replicas.named(replicas.partitions[slot].id), replicas.loss(slot));
     }
 }
