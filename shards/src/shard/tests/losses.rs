@@ -52,7 +52,7 @@ fn a_lost_record_does_not_make_a_later_damage_a_loss() {
         world.crash(&followers);
         world.damage_segment(leader, &numbered(number), InjectedDamage::Record);
         world.verify(&[leader]);
-        assert_eq!(world.consume_from(number as u64), Err(PartitionError::StorageFailed));
+        assert_eq!(world.consume_from(number), Err(PartitionError::StorageFailed));
         assert_eq!(world.consume_from(14), damaged(14, Some(15)));
     }
 }
